@@ -61,7 +61,10 @@ pub fn deploy(site: &mut Site) -> Outcome {
     let site_key = site.hosts.run(CLIENT, "base64 -w0 /root/site.key")?;
     let cluster_key = site.hosts.run("bb1", &format!("base64 -w0 {CLUSTER_KEY}"))?;
     site.hosts.run(CLIENT, &format!("test ! -e {CLUSTER_KEY}"))?;
-    let token = site.hosts.run(CLIENT, &format!("grep . {TOKEN_FILE}"))?;
+    // With `--packages`, the servers can be of release 0.5, which has no token.
+    let has_token = site.hosts.run("bb1", "bbd --help")?.contains("monitoring-token");
+    let token = has_token.then(|| site.hosts.run(CLIENT, &format!("grep . {TOKEN_FILE}")));
+    let token = token.transpose()?;
     for name in NAMES {
         let key = site.hosts.run(name, &format!("base64 -w0 {MUNGE_KEY}"))?;
         ensure(key == site_key, format!("{name} does not have the site's munge key"))?;
@@ -69,7 +72,8 @@ pub fn deploy(site: &mut Site) -> Outcome {
         for (place, text) in [("Ansible's output", &run.output), ("a journal", &journal)] {
             let leaks = [&site_key, &cluster_key].iter().any(|key| text.contains(&key[..24]));
             ensure(!leaks, format!("{place} contains a key"))?;
-            ensure(!text.contains(&token), format!("{place} contains the token"))?;
+            let has_leaked = token.as_ref().is_some_and(|token| text.contains(token));
+            ensure(!has_leaked, format!("{place} contains the token"))?;
         }
     }
     Ok(())

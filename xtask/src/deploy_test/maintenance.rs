@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::hosts::{NAMES, address};
 use super::site::{CLIENT, MOUNT, SERVERS, Site, USER_DIRECTORY, device, device_path, poll};
-use super::{ensure, image, installation, monitoring};
+use super::{ensure, image, installation, monitoring, security};
 use crate::Outcome;
 use crate::cargo::{list, quoted};
 use crate::vm::at;
@@ -120,6 +120,7 @@ pub fn upgrade(site: &mut Site) -> Outcome {
         ensure(version(site, name)? != old, format!("{name} was not upgraded"))?;
     }
     require_rolling_restart(site, &before)?;
+    security::require_defaults(site)?;
     site.play("upgrade")?.unchanged()
 }
 
