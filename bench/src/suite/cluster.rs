@@ -171,10 +171,7 @@ impl Cluster {
             ..ClusterSpec::new(programs, &place.folder(name)?, servers)
         })?;
         let (work, configuration) = (local.bfs().join("work"), local.directory().join("ime.conf"));
-        let socket = local.munge_socket();
-        let mut security = String::new();
-        security.extend(socket.map(|path| format!("    munge_socket: {};\n", path.display())));
-        security.extend(encryption.map(|mode| format!("    encryption: {mode};\n")));
+        let security = if is_plain { "    encryption: off;\n" } else { "" };
         let text = format!(
             "ime_bfs {{\n    mount_point: {};\n}}\nclient {{\n    servers: {};\n    \
              command_timeout: 60;\n    init_timeout: 30;\n{security}}}\n",

@@ -149,7 +149,9 @@ impl Loader {
 /// Removes the user's own client settings, which must not affect the measurement.
 pub fn remove_user_settings(command: &mut Command) -> &mut Command {
     for (name, _) in std::env::vars_os() {
-        if name.to_str().is_some_and(|name| name.starts_with("IM_") || name.starts_with("BB_")) {
+        let is_setting = |name: &str| name.starts_with("IM_") || name.starts_with("BB_");
+        // The test kit has set this one, for the munged that it has started.
+        if name.to_str().is_some_and(is_setting) && name != "BB_MUNGE_SOCKET" {
             command.env_remove(name);
         }
     }

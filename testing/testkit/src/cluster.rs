@@ -102,12 +102,6 @@ impl LocalCluster {
         self.configure()
     }
 
-    /// The socket of the munged that [`Auth::Munge`] has started, for a client without this process's
-    /// environment.
-    pub fn munge_socket(&self) -> Option<PathBuf> {
-        self.auth.munge.as_ref().map(|munge| munge.socket())
-    }
-
     /// The cluster's directory. Callers may put their own files in it.
     pub fn directory(&self) -> &Path {
         self.directory.path()

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::process::Command;
 
-use bb_testkit::{ClusterSpec, Store};
+use bb_testkit::{Auth, ClusterSpec, Store};
 use serde_json::{Value, json};
 
 use crate::second_cluster::{assert_exit, format, small};
@@ -54,7 +54,9 @@ impl Checked {
 
 #[test]
 fn real_check_reports_everything_that_is_missing_before_a_format() {
-    let cluster = TestCluster::unformatted(small(1));
+    let mut cluster = TestCluster::unformatted(small(1));
+    Checked::new(&cluster, 0, &[]).assert(0, &[("warning", "`bbd format` creates it")]);
+    cluster.set_auth(Auth::Munge).expect("creates the key");
     let check = |changes: &[(&str, &str)]| Checked::new(&cluster, 0, changes);
     let good = check(&[]);
     good.assert(0, &[]);
@@ -192,7 +194,7 @@ fn real_format_and_check_report_the_real_size_of_a_block_device() {
     let device = LoopDevice(String::from_utf8_lossy(&made.stdout).trim().to_owned());
     cluster.servers[0].spec.devices =
         vec![Store::Keys(format!("path = '{}'\nsize = '1TB'", device.0))];
-    cluster.configure().expect("configures");
+    cluster.set_auth(Auth::Munge).expect("configures, and creates the key");
     let ignored = "has 96 MiB, but its `size` is 953674 MiB; a block device is used as a whole";
     Checked::new(&cluster, 0, &[]).assert(0, &[("warning", ignored)]);
 

@@ -74,8 +74,7 @@ fn real_every_bbd_command_reports_its_errors_as_json() {
     assert_eq!(run(&cluster, &["check"], 2)["findings"][0]["line"], 3);
     File::create(&key).and_then(|file| file.set_len(1 << 30)).expect("a sparse file");
     rustix::fs::chmod(&key, rustix::fs::Mode::RUSR).expect("sets the mode");
-    let auth = "[auth]\nmethod = 'munge'\nkey = '../key'\nmunge_socket = 'absent'\n";
-    fs::write(&config, text + auth).expect("writes");
+    fs::write(&config, text.replace("/cluster.key", "/key")).expect("writes");
     let error = &run(&cluster, &["check"], 2)["error"];
     assert!(error["message"].as_str().is_some_and(|text| text.contains("wrong size")), "{error}");
 

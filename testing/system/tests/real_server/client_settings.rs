@@ -54,7 +54,7 @@ fn real_tools_take_servers_from_the_flag_the_environment_or_the_file() {
 
     write("client {".into());
     expect(ls(&[], &[]), 1, "no closing brace");
-    expect(ls(&[], &["--server", address]), 0, "no closing brace; ignoring the file");
+    expect(ls(&[], &["--server", address]), 1, "no closing brace");
     write("[client]\nencryption = 'required'\ncomand_timeout = 60".into());
     expect(ls(&[], &["--server", address]), 1, "unknown key 'comand_timeout'");
 
@@ -62,9 +62,9 @@ fn real_tools_take_servers_from_the_flag_the_environment_or_the_file() {
     expect(ls(&[], &[]), 1, "\"absent0\" does not exist");
     expect(ls(&[], &["--net-if", "lo-TCP"]), 0, "");
 
-    write(format!("client {{ servers: {address}; auth: munge; init_timeout: 2; }}"));
-    expect(ls(&[], &[]), 1, "method \"none\"");
-    expect(run(bbadm(), file, &[], &["cluster", "status"]), 1, "method \"none\"");
+    write(format!("client {{ servers: {address}; auth: key; key_file: cluster.key; }}"));
+    expect(ls(&[], &[]), 1, "method \"munge\"");
+    expect(run(bbadm(), file, &[], &["cluster", "status"]), 1, "method \"munge\"");
 }
 
 #[test]

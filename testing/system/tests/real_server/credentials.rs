@@ -13,7 +13,7 @@ use bb_proto::meta::{self, Credentials, Lookup, Namespace, NamespaceOp, OpPath, 
 use bb_proto::{Capability, Code, Fid, GetBlock, Kind, PartitionId, PgId, Rights};
 use bb_proto::{ServiceClass, SessionId, Tick};
 use bb_runtime::BufPool;
-use bb_testkit::{ClusterSpec, Kernel, ServerSpec};
+use bb_testkit::{Auth, ClusterSpec, Kernel, ServerSpec};
 use bb_transport::auth::{Choice, LibMunge, Munge, NoAuth};
 use bb_transport::encryption::Encryption;
 use bb_transport::{Address, CallError, Caller, ClientConfig, Identity, Outgoing, Role, Tcp};
@@ -287,13 +287,14 @@ fn real_server_without_auth_warns_and_trusts_the_claimed_user() {
     if !is_root() {
         return not_run("a server acts for other users only as root");
     }
-    let cluster = TestCluster::started(single(256));
+    let cluster = TestCluster::started(ClusterSpec { auth: Auth::None, ..single(256) });
+    let none = Authentication { mode: AuthenticationMode::None, ..Authentication::default() };
     let log = cluster.log(0);
     assert!(log.contains("clients are trusted"), "{log}");
     let checked = cluster.bbd(&["check"]).output().expect("bbd starts");
     assert!(String::from_utf8_lossy(&checked.stdout).contains("clients are trusted"));
-    populate(&cluster, Authentication::default());
-    let user = connect(cluster.address(), USER, Authentication::default()).expect("connects");
+    populate(&cluster, none.clone());
+    let user = connect(cluster.address(), USER, none).expect("connects");
     assert_eq!(errno(open(&user, b"/secret")), libc::EACCES);
     write(&user, "/mine/own", b"mine").expect("written");
     assert_eq!(read(&user, "/mine/own"), b"mine");

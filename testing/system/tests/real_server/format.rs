@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::os::unix::process::ExitStatusExt;
 
-use bb_testkit::{Store, clock};
+use bb_testkit::{Auth, Store, clock};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -54,6 +54,7 @@ fn real_format_warns_about_dirty_data_and_starts_one_server_afresh() {
 #[test]
 fn real_refused_format_changes_nothing() {
     let mut cluster = TestCluster::unformatted(small(2));
+    cluster.set_auth(Auth::Munge).expect("creates the key");
     assert_exit(&format(&cluster, 1, &[]), 3, &["cannot join", "check that bbd is running"]);
     assert_exit(&format(&cluster, 1, &["--take-over"]), 2, &["`join`"]);
     assert_eq!(files(&cluster, 1), [""; 0]);

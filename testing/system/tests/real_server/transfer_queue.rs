@@ -26,7 +26,13 @@ pub fn with_client<T>(servers: &[String], work: impl AsyncFnOnce(&Client) -> T) 
 
 /// Sends an action to the queue of the user 4242.
 pub fn send(servers: &[String], action: Action) -> Result<QueueReply, Error> {
-    with_client(servers, async |client| client.transfer_queue(UID, Some(action)).await)
+    let as_user = || {
+        // munge reports the user of the calling thread.
+        let uid = rustix::process::Uid::from_raw(UID);
+        rustix::thread::set_thread_res_uid(uid, uid, uid).expect("root can change its user");
+        with_client(servers, async |client| client.transfer_queue(UID, Some(action)).await)
+    };
+    std::thread::scope(|scope| scope.spawn(as_user).join().expect("no panic"))
 }
 
 #[test]

@@ -173,6 +173,7 @@ fn real_inherited_descriptors_outlive_their_opener() {
     let public = public_directory();
     let script = r#"
         cp "$LD_PRELOAD" "$PUBLIC"; export LD_PRELOAD=$PUBLIC/libbb_preload.so
+        umask 0 # The new user needs its own permission.
         IM_CLIENT_CFG_FILE=/dev/null setpriv --reuid 4242 --regid 4242 --clear-groups echo other >g
         cat g
     "#;

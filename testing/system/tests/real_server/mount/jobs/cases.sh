@@ -7,7 +7,7 @@ prepare() {
     # fusermount3 needs the user's name.
     { cat /etc/passwd; echo "alice:x:4242:4242::$SITE/home/4242:/bin/sh"; } >passwd
     mount --bind passwd /etc/passwd
-    install -d -g 5000 -m 770 "$B/project"
+    install -d -o 4242 -g 5000 -m 770 "$B/project"
 }
 
 has_no_mount() { has_no_mount_process && ! grep -q fuse.bbfs <(grep -F "$1" /proc/self/mountinfo); }
