@@ -154,6 +154,7 @@ fn real_copy_of_a_node_does_not_start() {
     for name in ["log", "device0"] {
         fs::copy(original.server_file(name), copy.server_file(name)).expect("copies");
     }
+    fs::copy(original.path("cluster.key"), copy.path("cluster.key")).expect("copies");
     original.start(0);
     assert_exit(&run(&copy), 3, &["already running", original.address()]);
     original.stop(0);

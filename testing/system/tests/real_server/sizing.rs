@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 
-use bb_testkit::{ClusterSpec, Store};
+use bb_testkit::{Auth, ClusterSpec, Store};
 use serde_json::Value;
 
 use crate::metrics::{get, sum, with_metrics};
@@ -45,6 +45,7 @@ fn real_server_of_38_tb_gets_the_sizes_that_check_predicts() {
     let spec = ClusterSpec { geometry: "8+2".to_owned(), partitions: None, ..small(1) };
     let spec = with_metrics(spec);
     let mut cluster = TestCluster::unformatted(spec);
+    cluster.set_auth(Auth::Munge).expect("creates the key");
     let drive = |number: u32| sparse(&cluster, &format!("drive{number}"), 384 * TB / 100);
     let (log, devices) = (drive(0), (1..=10).map(drive).collect());
     let server = &mut cluster.servers[0].spec;
