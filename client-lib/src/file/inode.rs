@@ -32,7 +32,7 @@ pub(crate) struct Inode {
     pub size_max: Cell<u64>,
     pub path: RefCell<Vec<u8>>,
     /// Names the file in messages, if it was opened without a path.
-    pub label: RefCell<Option<Arc<[u8]>>>,
+    pub label: Cell<Option<Arc<[u8]>>>,
     /// The directory in which the file had that name, unless it is the root.
     pub directory: Cell<Option<Handle>>,
     /// The QoS rule of the file's directory, as of a version of the rules.
@@ -215,7 +215,7 @@ impl Inode {
             region_log2: handle.region_log2,
             size_max: Cell::new(size_max(handle)),
             path: RefCell::new(path.to_vec()),
-            label: RefCell::default(),
+            label: Cell::default(),
             directory: Cell::default(),
             path_rule: Cell::default(),
             opens: RefCell::default(),
@@ -418,6 +418,13 @@ impl Inode {
         self.open_group.borrow().is_none() && self.groups.borrow().is_empty()
     }
 
+    /// A copy of the label. A `RefCell` would make each open file larger.
+    pub fn label(&self) -> Option<Arc<[u8]>> {
+        let label = self.label.take();
+        self.label.set(label.clone());
+        label
+    }
+
     /// True if a request for the file may still take a capability of `session`.
     pub fn uses_session(&self, session: SessionId) -> bool {
         self.write_capability.get().session == session
@@ -441,7 +448,7 @@ impl Inode {
         if self.error.borrow().is_some() {
             return;
         }
-        let path = match &*self.label.borrow() {
+        let path = match &self.label() {
             Some(label) if self.path.borrow().is_empty() => label.escape_ascii().to_string(),
             _ => self.path.borrow().escape_ascii().to_string(),
         };

@@ -639,7 +639,7 @@ impl File {
 
     /// Sets the name for messages about a file that was opened by its handle.
     pub fn set_label(&self, label: std::sync::Arc<[u8]>) {
-        self.inode.label.replace(Some(label));
+        self.inode.label.set(Some(label));
     }
 
     /// The size as this client sees it, without a request to the server.

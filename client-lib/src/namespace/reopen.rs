@@ -88,7 +88,7 @@ impl Inner {
         let is_not_found = by_path.as_ref().is_err_and(|error| {
             matches!(error.errno(), libc::ENOENT | libc::EINVAL | libc::EISDIR | libc::ESTALE)
         });
-        let Some(name) = inode.label.borrow().clone().filter(|_| is_not_found) else {
+        let Some(name) = inode.label().filter(|_| is_not_found) else {
             return by_path;
         };
         let directory = inode.directory.take();

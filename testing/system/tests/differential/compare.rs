@@ -78,7 +78,7 @@ impl Site {
         let mount = if is_old { TestMount::on_old_kernel } else { TestMount::new };
         let mounts = [(); 2].map(|()| mount(&cluster, &[]));
         Self {
-            client: cluster.client(60),
+            client: cluster.configured_client(&[], 60),
             mounts,
             cluster,
             has_low_thresholds: false,

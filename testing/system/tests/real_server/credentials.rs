@@ -304,9 +304,6 @@ fn real_server_without_auth_warns_and_trusts_the_claimed_user() {
         Authentication { mode: AuthenticationMode::Munge, ..Authentication::default() };
     let refused = connect(cluster.address(), 0, munge_only).err().expect("refused").to_string();
     assert!(refused.contains("none"), "{refused}");
-    let (executor, ring) = bb_client::executor().expect("a ring");
-    let took = executor.block_on(mean_connect_time(&executor, &ring, cluster.address()));
-    println!("connecting without munge: {took:?}");
 }
 
 /// The mean time to connect and complete one request.
