@@ -138,13 +138,13 @@ fn key_is_updated_at_its_limit_and_on_request() {
 #[test]
 fn changed_replayed_and_reordered_records_are_rejected() {
     let data = vec![7; 3 * RUN_BYTES];
-    let record = OVERHEAD_BYTES + CONTENT_BYTES_MAX;
-    let changes: [&dyn Fn(&mut [u8]); 5] = [
-        &|wire| wire[0] ^= 1,
-        &|wire| wire[5 * record + 100] ^= 1,
-        &|wire| wire[12 * record - 1] ^= 1,
-        &|wire| wire.copy_within(..record, record),
-        &|wire| wire.rotate_left(4 * record),
+    const RECORD: usize = OVERHEAD_BYTES + CONTENT_BYTES_MAX;
+    let changes: [fn(&mut [u8]); 5] = [
+        |wire| wire[0] ^= 1,
+        |wire| wire[5 * RECORD + 100] ^= 1,
+        |wire| wire[12 * RECORD - 1] ^= 1,
+        |wire| wire.copy_within(..RECORD, RECORD),
+        |wire| wire.rotate_left(4 * RECORD),
     ];
     for change in changes {
         for workers in [None, Some(&Threads as &dyn Workers)] {

@@ -22,22 +22,22 @@ fn text_of(output: &Output) -> String {
 
 #[track_caller]
 fn assert_fails(command: &mut Command, reason: &str) {
-    let output = command.output().unwrap();
+    let output = command.output().expect("starts");
     assert!(!output.status.success() && text_of(&output).contains(reason), "{output:?}");
 }
 
 #[track_caller]
 fn assert_succeeds(command: &mut Command) -> String {
-    let output = command.output().unwrap();
+    let output = command.output().expect("starts");
     assert!(output.status.success(), "{output:?}");
     text_of(&output)
 }
 
 fn edit_config(cluster: &TestCluster, index: usize, old: &str, new: &str) {
     let path = cluster.servers[index].config();
-    let text = fs::read_to_string(&path).unwrap();
+    let text = fs::read_to_string(&path).expect("reads");
     assert!(text.contains(old), "{text}");
-    fs::write(&path, text.replace(old, new)).unwrap();
+    fs::write(&path, text.replace(old, new)).expect("writes");
 }
 
 #[test]

@@ -21,7 +21,7 @@ const NO_WAIT: Option<Duration> = Some(Duration::ZERO);
 
 /// Runs a test in a cluster without authentication, and in one with a key. Every user may create
 /// files in `/d`, and in the write-back tree `/t`.
-fn before_new_key(test: impl AsyncFn(&Rc<World>)) {
+fn before_new_key(test: impl AsyncFn(&Rc<World>) + Copy) {
     for first_key in [None, Some(1)] {
         let executor = Executor::simulated(1);
         let rt = executor.rt();
