@@ -42,7 +42,9 @@ fn real_open_files_survive_munge_and_a_new_key() {
         ("c", with_c_api, format!("ime://{}/c", cluster.bfs().display())),
     ];
     let mut children = interfaces.map(|(interface, mut command, directory)| {
-        command.args(["-c", include_str!("new_key.py"), interface, &directory]).arg(library());
+        command
+            .args(["-c", include_str!("mount/new_key.py"), interface, &directory])
+            .arg(library());
         command.env("BB_MUNGE_SOCKET", munged.socket()).current_dir("/");
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         tie_to_parent(&mut command).spawn().expect("starts")

@@ -1,7 +1,10 @@
 """Keeps files open while the servers restart with another key. Arguments: the interface, a new
 directory, and the C library. It prints a line when it is ready for each restart."""
 
-import ctypes, fcntl, os, sys
+import ctypes
+import fcntl
+import os
+import sys
 
 interface, top, library = sys.argv[1:]
 library = ctypes.CDLL(library, use_errno=True) if interface == "c" else None
@@ -28,7 +31,9 @@ class Native:
         return data.raw[:size]
 
     def __getattr__(self, name):
-        encode = lambda value: value.encode() if isinstance(value, str) else value
+        def encode(value):
+            return value.encode() if isinstance(value, str) else value
+
         return lambda *arguments: self.call(name, *map(encode, arguments))
 
 
@@ -63,7 +68,11 @@ for letter in b"ab":
         assert [os.fstat(fd).st_nlink for fd in files.values()] == [1, 1, 0, 1, 1]
         fcntl.lockf(files["old"], fcntl.LOCK_EX)
         os.fchmod(files["old"], 0o640)
-        assert sorted(os.listdir(directory)) == sorted(os.listdir(".")) == ["0400", "log", "new", "plain"]
+        assert (
+            sorted(os.listdir(directory))
+            == sorted(os.listdir("."))
+            == ["0400", "log", "new", "plain"]
+        )
         assert os.stat("new", dir_fd=directory).st_size == len(written)
 
 for fd in files.values():
