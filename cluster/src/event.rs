@@ -96,8 +96,8 @@ impl Event {
         self.kind == kind.name()
     }
 
-    /// The event without the paths of users' directories. The log holds only text, also from
-    /// earlier releases. A path may contain anything, so each text ends where its first path starts.
+    /// The event without the paths of users' directories. The log stores only text, and a path may
+    /// contain anything, so each text ends where its first path starts.
     #[must_use]
     pub fn without_paths(&self) -> Self {
         if !self.is(EventKind::Tree) && !self.is(EventKind::Settings) {

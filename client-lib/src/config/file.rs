@@ -156,12 +156,14 @@ mod tests {
     fn ime_conf_does_not_weaken_bb_conf() {
         let scratch = tempfile::tempdir().expect("a temporary directory");
         let directory = scratch.path().to_str().expect("UTF-8");
-        let (ime, site) = (format!("{directory}/ime.conf"), format!("{directory}/bb.conf"));
+        let ime = format!("{directory}/ime.conf");
+        let site = format!("{directory}/bb.conf");
         let effective = |of_ime: &str, of_site: &str, name| {
             std::fs::write(&ime, format!("client {{ {of_ime} }}")).expect("a file");
             std::fs::write(&site, format!("[client]\n{of_site}")).expect("a file");
             let [found, named] = ["", &ime].map(|named| {
-                read(named, &[&ime, &site]).map(|mut it| it.values.remove(name).map(|it| it.0))
+                read(named, &[&ime, &site])
+                    .map(|mut file| file.values.remove(name).map(|entry| entry.0))
             });
             assert_eq!(found, named);
             found.map(Option::unwrap_or_default)

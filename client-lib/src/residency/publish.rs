@@ -151,7 +151,8 @@ impl Client {
         waits: bool,
         mut progress: impl FnMut(&PublishState),
     ) -> Result<PublishState> {
-        let (trees, mut all) = (self.write_back_trees_from(place).await?, PublishState::default());
+        let trees = self.write_back_trees_from(place).await?;
+        let mut all = PublishState::default();
         all.ended = true;
         for target in self.publish_targets(place, &trees).await? {
             let id = self.inner.rt().random_u64().max(1);

@@ -28,7 +28,8 @@ thread_local! {
 }
 
 fn receive_buffer(len: usize) -> Vec<u8> {
-    let spare = RECEIVE_SPARES.try_with(|spares| spares.borrow_mut().pop_if(|it| it.len() == len));
+    let spare =
+        RECEIVE_SPARES.try_with(|spares| spares.borrow_mut().pop_if(|buffer| buffer.len() == len));
     spare.ok().flatten().unwrap_or_else(|| vec![0; len])
 }
 

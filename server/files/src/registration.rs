@@ -42,7 +42,8 @@ impl FileService {
         }
         let last = RegionIndex(request.run * RUN_REGIONS + request.regions - 1);
         // All ranks of a shared file ask for the same regions at about the same time.
-        let (mut record, key) = (record, (partition.id(), fid));
+        let mut record = record;
+        let key = (partition.id(), fid);
         for _ in 0..REGISTRATION_WAITS_MAX {
             if record.is_registered(last) || !self.registrations.wait(key).await {
                 break;

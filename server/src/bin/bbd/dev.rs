@@ -160,7 +160,8 @@ fn announce(
     let (mut table, mut objects) = (String::new(), Vec::new());
     for (index, Addresses { listen, metrics }) in addresses.iter().enumerate() {
         let (number, log) = (index + 1, directory.log(index));
-        let (pid, page) = (servers.pid(index).unwrap_or(0), format!("http://{metrics}/{fragment}"));
+        let pid = servers.pid(index).unwrap_or(0);
+        let page = format!("http://{metrics}/{fragment}");
         table += &format!("  server {number}: {listen}, process {pid}, log {}\n", log.display());
         objects.push(json!({
             "server": number, "listen": listen, "pid": pid, "status_page": page,
