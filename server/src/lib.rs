@@ -15,7 +15,6 @@ pub mod salvage;
 pub mod sizing;
 mod transfers;
 mod trees;
-mod viewer;
 
 pub use bb_bfs::{self as bfs, fencing, process_id};
 pub use bb_blockstore as blockstore;

@@ -53,8 +53,10 @@ pub fn check() -> Outcome {
         tool
     };
     let mount_tests = "../../testing/system/tests/real_server/mount";
-    let sources = ["--no-cache", "--config=ruff.toml", ".", "../../bench/python", mount_tests];
-    let sources = sources.into_iter().chain(["--exclude=mappings.py"]);
+    let user_test = "../../testing/system/tests/real_server/changed_user.py";
+    let sources = [".", "../../bench/python", mount_tests, user_test];
+    let sources =
+        sources.into_iter().chain(["--no-cache", "--config=ruff.toml", "--exclude=mappings.py"]);
     run(tool("ruff").args(["format", "--check"]).args(sources.clone()))?;
     run(tool("ruff").arg("check").args(sources))?;
     run(tool("mypy").env("MYPY_CACHE_DIR", target_directory()?.join("python-cache/package")))?;

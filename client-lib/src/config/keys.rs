@@ -49,7 +49,7 @@ pub fn assign(document: &Document) -> Result<Assigned, String> {
                 }
                 warnings.extend(warning);
             }
-            None if document.has_tables && SERVER_TABLES.contains(&&*entry.section) => {}
+            None if document.has_tables && is_for_servers(entry) => {}
             None => unknown.push(entry),
         }
     }
@@ -72,6 +72,12 @@ pub fn assign(document: &Document) -> Result<Assigned, String> {
         }
     }
     Ok(Assigned { values, warnings, unused, implied_key })
+}
+
+/// An array of tables, such as `[[device]]`, is one entry outside any section.
+fn is_for_servers(entry: &Entry) -> bool {
+    let table = if entry.section.is_empty() { &entry.key } else { &entry.section };
+    SERVER_TABLES.contains(&table.as_str())
 }
 
 /// The warning for two values of one setting, unless the section `client` refines a general one.

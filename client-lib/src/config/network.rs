@@ -1,5 +1,6 @@
 //! The limits and timeouts of a client's connections.
 
+use std::cell::Cell;
 use std::ffi::{CStr, CString};
 use std::rc::Rc;
 use std::time::Duration;
@@ -110,7 +111,12 @@ impl NetworkSettings {
     pub(crate) fn renewal(self, choice: &Choice) -> Option<RenewAuth> {
         let key_file = self.key_file.filter(|_| self.instance_key_file.is_none())?;
         let choice = choice.clone();
-        Some(Rc::new(move || Some(choice.method_with(self.encryption, key_file.read().ok()?))))
+        let current = Cell::new(self.keys);
+        Some(Rc::new(move || {
+            let keys = key_file.read().ok()?;
+            // A new method would not have root's ticket.
+            (current.replace(keys) != keys).then(|| choice.method_with(self.encryption, keys))
+        }))
     }
 }
 

@@ -379,3 +379,10 @@ fn lines_without_an_effect_are_listed() {
     assert_eq!(config.unused_lines(), [message(2, "enable_sgl"), message(3, "port")]);
     assert_eq!(config.warnings(), [""; 0]);
 }
+
+#[test]
+fn devices_and_rails_of_a_server_are_not_listed_as_unused() {
+    let site =
+        Site::new("[node]\nlisten = \"a\"\n[[device]]\npath = \"b\"\n[[rail]]\naddress = \"c\"\n");
+    assert_eq!(site.config().unused_lines(), [""; 0]);
+}

@@ -95,22 +95,41 @@ impl File {
 
     /// Obtains the right to write, if the open deferred it.
     pub(crate) async fn begin_write(&self) -> Result<()> {
+        while self.opened.is_deferred() {
+            self.exchange_rights().await?;
+        }
+        Ok(())
+    }
+
+    /// Prepares for a change by a user other than root. If root has opened the file, this clears its
+    /// setuid and setgid bits, which root's own changes would keep.
+    ///
+    /// # Errors
+    /// [`Error`].
+    #[doc(hidden)]
+    pub async fn begin_unprivileged_write(&self) -> Result<()> {
+        let file = self.current();
+        if file.opened.capability.get().rights.allows(Rights::KEEP_SET_ID) {
+            Box::pin(file.exchange_rights()).await?;
+        }
+        Ok(())
+    }
+
+    async fn exchange_rights(&self) -> Result<()> {
         let inner = &self.client.inner;
         let missing = |what| Error::Protocol(format!("missing {what}"));
-        while self.opened.is_deferred() {
-            let op = NamespaceOp::BeginWrite(self.proof().ok_or_else(|| missing("BFS handle"))?);
-            let reply = self.client.admitted_op(op, ReplyDetail::Attributes).await?;
-            let granted = reply.capability.as_ref().map(Capability::from);
-            let granted = granted.filter(|granted| granted.rights.allows(Rights::WRITE));
-            let granted = granted.ok_or_else(|| missing("write capability"))?;
-            // The reply to a reopen that is in flight would bring the deferred right back.
-            let _no_reopen = inner.recovering.acquire(1).await;
-            if granted.session == inner.session.id() {
-                self.opened.capability.set(granted);
-                self.inode.write_capability.set(granted);
-                // A server at which the open was reclaimed does not know that it writes.
-                self.inode.reclaimed_at.set(None);
-            }
+        let op = NamespaceOp::BeginWrite(self.proof().ok_or_else(|| missing("BFS handle"))?);
+        let reply = self.client.admitted_op(op, ReplyDetail::Attributes).await?;
+        let granted = reply.capability.as_ref().map(Capability::from);
+        let granted = granted.filter(|granted| granted.rights.allows(Rights::WRITE));
+        let granted = granted.ok_or_else(|| missing("write capability"))?;
+        // The reply to a reopen that is in flight would bring the earlier rights back.
+        let _no_reopen = inner.recovering.acquire(1).await;
+        if granted.session == inner.session.id() {
+            self.opened.capability.set(granted);
+            self.inode.write_capability.set(granted);
+            // A server at which the open was reclaimed does not know that it writes.
+            self.inode.reclaimed_at.set(None);
         }
         Ok(())
     }

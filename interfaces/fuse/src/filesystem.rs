@@ -583,8 +583,9 @@ impl Filesystem for Bbfs {
         mode: i32,
         reply: ReplyEmpty,
     ) {
+        let uid = request.uid().and_then(|uid| self.0.callers.users.to_host(uid));
         self.on_file(normally(request), handle, reply, move |call| {
-            call.allocate(mode, offset, len)
+            call.allocate(uid, mode, offset, len)
         });
     }
 

@@ -57,7 +57,7 @@ pub struct Choice {
 }
 
 /// The keys that a client has read from its files.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub struct ClientKeys {
     /// The key for the method `key`.
     pub owner: Option<OwnerKey>,

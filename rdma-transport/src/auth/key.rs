@@ -164,7 +164,7 @@ impl ClusterKey {
             message.extend(key);
             key = SipHasher24::new_with_key(half).hash(&message).as_bytes();
         }
-        SubKey(SipHasher24::new_with_key(&key))
+        SubKey::from_bytes(&key)
     }
 }
 
@@ -178,7 +178,17 @@ impl std::fmt::Debug for SubKey {
     }
 }
 
+impl PartialEq for SubKey {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.key().ct_eq(&other.0.key()).into()
+    }
+}
+
 impl SubKey {
+    pub(super) fn from_bytes(bytes: &[u8; 16]) -> Self {
+        Self(SipHasher24::new_with_key(bytes))
+    }
+
     /// Computes the message authentication code: SipHash-2-4 with a 128-bit output.
     pub fn sign(&self, message: &[u8]) -> [u8; 16] {
         self.0.hash(message).as_bytes()

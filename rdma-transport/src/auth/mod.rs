@@ -5,6 +5,7 @@ mod key;
 mod libmunge;
 mod munge;
 mod owner_key;
+mod root_ticket;
 
 use std::future::Future;
 use std::pin::Pin;

@@ -19,12 +19,17 @@
 //!
 //! Between servers, the payload also proves possession of the cluster key. A key mismatch is thus
 //! reported during the handshake, and not later as invalid signatures.
+//!
+//! A client's nonce ends with a request for a [`RootTicket`], or with the proof that it has one. The
+//! ticket takes the place of the key proof in the server's credential.
 
+use std::cell::Cell;
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
 
 use super::key::ClusterKey;
+use super::root_ticket::{self, RootTicket, TICKET_BYTES};
 use super::{AuthError, Binding, Exchange, Mark, Method, Proven, Received, Step, StepFuture};
 use crate::Role;
 
@@ -98,6 +103,8 @@ struct Inner {
     server_uids: Vec<u32>,
     /// The cluster key. Only servers have it.
     key: Option<ClusterKey>,
+    /// A client's ticket, from its last encrypted handshake.
+    ticket: Cell<Option<RootTicket>>,
 }
 
 impl Munge {
@@ -106,15 +113,17 @@ impl Munge {
 
     /// For a client. Servers must run as one of `server_uids`.
     pub fn client(munged: Rc<dyn Munged>, server_uids: Vec<u32>) -> Self {
-        Self { name: Self::METHOD, inner: Rc::new(Inner { munged, server_uids, key: None }) }
+        Self::new(munged, server_uids, None)
     }
 
     /// For a server. Other servers must run as the same user and have the same key.
     pub fn server(munged: Rc<dyn Munged>, own_uid: u32, key: ClusterKey) -> Self {
-        Self {
-            name: Self::METHOD,
-            inner: Rc::new(Inner { munged, server_uids: vec![own_uid], key: Some(key) }),
-        }
+        Self::new(munged, vec![own_uid], Some(key))
+    }
+
+    fn new(munged: Rc<dyn Munged>, server_uids: Vec<u32>, key: Option<ClusterKey>) -> Self {
+        let inner = Inner { munged, server_uids, key, ticket: Cell::new(None) };
+        Self { name: Self::METHOD, inner: Rc::new(inner) }
     }
 
     /// Renames the method, for another source of credentials.
@@ -149,6 +158,7 @@ impl Method for Munge {
 }
 
 type Nonce = [u8; NONCE_BYTES];
+type Proof = [u8; PROOF_BYTES];
 
 struct MungeExchange {
     inner: Rc<Inner>,
@@ -203,7 +213,8 @@ impl MungeExchange {
         let transcript =
             Transcript { accepting: own, connecting: *peer, binding: self.binding, received };
         let decoded = self.inner.munged.decode(credential.to_vec()).await?;
-        self.inner.check(&transcript, CONNECTING, &decoded)?;
+        let proof = transcript.check(CONNECTING, &decoded)?;
+        self.inner.check_key_proof(&transcript, CONNECTING, &proof)?;
         if received.role == Role::Server && !self.inner.server_uids.contains(&decoded.uid) {
             let why = format!(
                 "the peer connects as a server but runs as user {}; all servers must run as the \
@@ -212,8 +223,17 @@ impl MungeExchange {
             );
             return Err(rejected(why));
         }
-        self.proven = Some(Proven { uid: decoded.uid, gid: decoded.gid });
-        let statement = self.inner.statement(&transcript, ACCEPTING);
+        let mut proven = Proven { uid: decoded.uid, gid: decoded.gid };
+        let mut proof = self.inner.key_proof(&transcript, ACCEPTING);
+        if let Some(ticket) = self.inner.ticket_of(&transcript, decoded.uid) {
+            proven.uid = 0;
+            // Any munged of the site decodes a credential that is sent in clear text.
+            if self.binding.is_some() {
+                proof = ticket.to_bytes();
+            }
+        }
+        self.proven = Some(proven);
+        let statement = transcript.payload(ACCEPTING, proof);
         Ok(Step::Done(self.inner.munged.encode(statement).await?))
     }
 
@@ -222,7 +242,7 @@ impl MungeExchange {
             let transcript =
                 Transcript { accepting: peer, connecting: own, binding: self.binding, received };
             let decoded = self.inner.munged.decode(received.bytes.to_vec()).await?;
-            self.inner.check(&transcript, ACCEPTING, &decoded)?;
+            let proof = transcript.check(ACCEPTING, &decoded)?;
             if !self.inner.server_uids.contains(&decoded.uid) {
                 let why = format!(
                     "the server runs as user {}, which is not trusted; if that is its account, \
@@ -230,6 +250,11 @@ impl MungeExchange {
                     decoded.uid
                 );
                 return Err(rejected(why));
+            }
+            if received.role == Role::Client && self.binding.is_some() {
+                self.inner.ticket.set(RootTicket::from_bytes(proof));
+            } else {
+                self.inner.check_key_proof(&transcript, ACCEPTING, &proof)?;
             }
             self.proven = Some(Proven { uid: decoded.uid, gid: decoded.gid });
             return Ok(Step::Done(Vec::new()));
@@ -240,18 +265,23 @@ impl MungeExchange {
         let peer = Nonce::try_from(received.bytes)
             .map_err(|_| rejected("munge: the server sent a malformed nonce"))?;
         let own = self.inner.munged.nonce()?;
-        (self.own, self.peer) = (Some(own), Some(peer));
-        let transcript =
+        let mut transcript =
             Transcript { accepting: peer, connecting: own, binding: self.binding, received };
-        let credential =
-            self.inner.munged.encode(self.inner.statement(&transcript, CONNECTING)).await?;
-        let mut bytes = own.to_vec();
+        if received.role == Role::Client {
+            transcript.present(self.inner.ticket.get());
+        }
+        self.own = Some(transcript.connecting);
+        self.peer = Some(peer);
+        let payload = transcript.payload(CONNECTING, self.inner.key_proof(&transcript, CONNECTING));
+        let credential = self.inner.munged.encode(payload).await?;
+        let mut bytes = transcript.connecting.to_vec();
         bytes.extend(credential);
         Ok(Step::Continue(bytes))
     }
 }
 
 /// The handshake values that both sides have seen.
+#[derive(Clone, Copy)]
 struct Transcript<'a> {
     accepting: Nonce,
     connecting: Nonce,
@@ -274,50 +304,78 @@ impl Transcript<'_> {
         out.extend(self.received.cluster);
         out
     }
-}
 
-impl Inner {
     /// The complete payload of one side's credential.
-    fn statement(&self, transcript: &Transcript<'_>, side: u8) -> Vec<u8> {
-        let mut out = transcript.statement(side);
-        let proof = self.proof(transcript, &out);
+    fn payload(&self, side: u8, proof: Proof) -> Vec<u8> {
+        let mut out = self.statement(side);
         out.extend(proof);
         out
     }
 
-    /// Servers prove to each other that they have the cluster's key.
-    fn proof(&self, transcript: &Transcript<'_>, statement: &[u8]) -> [u8; PROOF_BYTES] {
-        match &self.key {
-            Some(key) if transcript.received.role == Role::Server => {
-                key.sub_key("connection", transcript.received.cluster).sign(statement)
-            }
-            _ => [0; PROOF_BYTES],
-        }
-    }
-
-    fn check(
-        &self,
-        transcript: &Transcript<'_>,
-        side: u8,
-        decoded: &Decoded,
-    ) -> Result<(), AuthError> {
-        let expected = transcript.statement(side);
-        let Some((signed, proof)) = decoded.payload.split_last_chunk::<PROOF_BYTES>() else {
+    /// Verifies the statement in one side's credential, and returns the bytes that follow it.
+    fn check(&self, side: u8, decoded: &Decoded) -> Result<Proof, AuthError> {
+        let Some((signed, proof)) = decoded.payload.split_last_chunk() else {
             return Err(rejected("munge: the credential's payload is too short"));
         };
-        if signed != expected {
+        if signed != self.statement(side) {
             return Err(rejected(
                 "munge: the credential was issued for another connection, cluster or role; a proxy \
                  in between must not change the traffic",
             ));
         }
-        if *proof != self.proof(transcript, &expected) {
+        Ok(*proof)
+    }
+
+    /// Ends the client's nonce with the proof of its ticket, or with the request for one.
+    fn present(&mut self, ticket: Option<RootTicket>) {
+        let end = match ticket {
+            Some(ticket) => ticket.key().sign(&self.ticket_statement()),
+            None => root_ticket::REQUEST,
+        };
+        self.connecting[NONCE_BYTES - TICKET_BYTES..].copy_from_slice(&end);
+    }
+
+    /// The bytes that a ticket signs: the client's statement, as if it had asked for a ticket.
+    fn ticket_statement(mut self) -> Vec<u8> {
+        self.present(None);
+        self.statement(CONNECTING)
+    }
+}
+
+impl Inner {
+    /// Servers prove to each other that they have the cluster's key.
+    fn key_proof(&self, transcript: &Transcript<'_>, side: u8) -> Proof {
+        match &self.key {
+            Some(key) if transcript.received.role == Role::Server => key
+                .sub_key("connection", transcript.received.cluster)
+                .sign(&transcript.statement(side)),
+            _ => Proof::default(),
+        }
+    }
+
+    fn check_key_proof(
+        &self,
+        transcript: &Transcript<'_>,
+        side: u8,
+        proof: &Proof,
+    ) -> Result<(), AuthError> {
+        if *proof != self.key_proof(transcript, side) {
             return Err(rejected(
                 "the servers' cluster keys differ: `key` under [auth] must name a copy of the \
                  same file on each",
             ));
         }
         Ok(())
+    }
+
+    /// Returns root's ticket if the client has proved that it has it, or asks for it as root.
+    fn ticket_of(&self, transcript: &Transcript<'_>, uid: u32) -> Option<RootTicket> {
+        let key = self.key.as_ref().filter(|_| transcript.received.role == Role::Client)?;
+        let ticket = RootTicket::issue(key, transcript.received.cluster);
+        let end = transcript.connecting.last_chunk()?;
+        let is_entitled = (uid == 0 && *end == root_ticket::REQUEST)
+            || ticket.key().verify(&transcript.ticket_statement(), end);
+        is_entitled.then_some(ticket)
     }
 }
 

@@ -24,13 +24,14 @@ const TIME_TO_LIVE: u64 = 300;
 /// A process of that site.
 struct Process {
     site: Rc<Site>,
-    uid: u32,
+    uid: Cell<u32>,
 }
 
 impl Munged for Process {
     fn encode(&self, payload: Vec<u8>) -> MungeFuture<Vec<u8>> {
         let mut made = self.site.issued.borrow_mut();
-        made.push((Decoded { payload, uid: self.uid, gid: 100 + self.uid }, self.site.now.get()));
+        let uid = self.uid.get();
+        made.push((Decoded { payload, uid, gid: 100 + uid }, self.site.now.get()));
         Box::pin(std::future::ready(Ok(vec![u8::try_from(made.len() - 1).unwrap()])))
     }
 
@@ -63,11 +64,11 @@ const USER: u32 = 1000;
 const KEY: ClusterKey = ClusterKey::new([7; KEY_BYTES]);
 
 fn client(site: &Rc<Site>, uid: u32) -> Munge {
-    Munge::client(Rc::new(Process { site: site.clone(), uid }), vec![SERVER])
+    Munge::client(Rc::new(Process { site: site.clone(), uid: uid.into() }), vec![SERVER])
 }
 
 fn server(site: &Rc<Site>, uid: u32, key: ClusterKey) -> Munge {
-    Munge::server(Rc::new(Process { site: site.clone(), uid }), uid, key)
+    Munge::server(Rc::new(Process { site: site.clone(), uid: uid.into() }), uid, key)
 }
 
 /// The two sides of a connection, and how their messages are tampered with.
@@ -79,18 +80,24 @@ struct Connection<'a> {
     clusters: [&'a [u8]; 2],
     /// Modifies the connecting side's last message.
     tamper: &'a dyn Fn(Vec<u8>) -> Vec<u8>,
+    binding: Option<Binding>,
 }
 
 type Both = (Box<dyn Exchange>, Box<dyn Exchange>);
 
 impl Connection<'_> {
     fn new(connecting: Munge, accepting: Munge, role: Role) -> Self {
-        Self { connecting, accepting, role, clusters: [b"cluster"; 2], tamper: &|bytes| bytes }
+        let clusters: [&[u8]; 2] = [b"cluster"; 2];
+        Self { connecting, accepting, role, clusters, tamper: &|bytes| bytes, binding: None }
     }
 
     /// Runs the exchange as the handshake does.
     fn establish(&self) -> Result<Both, String> {
         let (mut c, mut a) = (self.connecting.initiate(), self.accepting.respond());
+        if let Some(binding) = self.binding {
+            c.bind(binding);
+            a.bind(binding);
+        }
         let step = |exchange: &mut Box<dyn Exchange>, bytes: &[u8], cluster| {
             let received = Received { bytes, method: "munge", cluster, role: self.role };
             exchange.step(received).now_or_never().expect("at once").map_err(|e| e.to_string())
@@ -153,7 +160,7 @@ fn invariant_17_forged_replayed_and_expired_credentials_are_rejected() {
     let mirrored = |bytes: Vec<u8>| {
         let mut mirrored = bytes[..NONCE_BYTES].to_vec();
         let payload = site.issued.borrow().last().unwrap().0.payload.clone();
-        let mirror = Process { site: site.clone(), uid: SERVER };
+        let mirror = Process { site: site.clone(), uid: SERVER.into() };
         let mut payload = payload;
         payload[8] = ACCEPTING;
         mirrored.extend(mirror.encode(payload).now_or_never().unwrap().unwrap());
@@ -197,4 +204,64 @@ fn invariant_17_client_rejects_server_with_untrusted_uid() {
     let impostor = server(&site, 2000, KEY);
     let rejection = Connection::new(client(&site, USER), impostor, Role::Client).rejection();
     assert!(rejection.contains("user 2000"), "{rejection}");
+}
+
+/// Returns the user that the server has authenticated.
+fn connect_as(process: &Process, uid: u32, connection: &Connection<'_>) -> u32 {
+    process.uid.set(uid);
+    connection.establish().unwrap().1.proven().unwrap().uid
+}
+
+#[test]
+fn invariant_17_only_a_client_that_was_root_over_tls_stays_root() {
+    const TLS: Option<Binding> = Some([9; 32]);
+    for (first_uid, first_binding, expected) in [(0, TLS, 0), (0, None, USER), (2000, TLS, USER)] {
+        let site = Rc::new(Site::default());
+        let process = Rc::new(Process { site: site.clone(), uid: first_uid.into() });
+        let client = Munge::client(process.clone(), vec![SERVER]);
+        let mut connection = Connection::new(client, server(&site, SERVER, KEY), Role::Client);
+        connection.binding = first_binding;
+        assert_eq!(connect_as(&process, first_uid, &connection), first_uid);
+        // The ticket is valid at another server, and on a verbs rail.
+        connection.accepting = server(&site, SERVER, KEY);
+        for binding in [None, TLS, TLS] {
+            connection.binding = binding;
+            assert_eq!(connect_as(&process, USER, &connection), expected);
+        }
+        connection.accepting = server(&site, SERVER, ClusterKey::new([8; KEY_BYTES]));
+        assert_eq!(connect_as(&process, USER, &connection), USER);
+    }
+}
+
+#[test]
+fn invariant_17_proof_of_a_ticket_is_valid_for_one_connection() {
+    let site = Rc::new(Site::default());
+    let nonce = RefCell::new(Vec::new());
+    let record = |bytes: Vec<u8>| {
+        nonce.replace(bytes[..NONCE_BYTES].to_vec());
+        bytes
+    };
+    let mut of_root = Connection::new(client(&site, 0), server(&site, SERVER, KEY), Role::Client);
+    of_root.binding = Some([9; 32]);
+    of_root.establish().unwrap();
+    Connection { binding: None, tamper: &record, ..of_root }.establish().unwrap();
+
+    let received =
+        Received { bytes: &[], method: "munge", cluster: b"cluster", role: Role::Client };
+    let mut accepting = server(&site, SERVER, KEY).respond();
+    let Ok(Step::Continue(challenge)) = accepting.step(received).now_or_never().unwrap() else {
+        panic!("no nonce")
+    };
+    let transcript = Transcript {
+        accepting: challenge.try_into().unwrap(),
+        connecting: nonce.take().try_into().unwrap(),
+        binding: None,
+        received,
+    };
+    let user = Process { site: site.clone(), uid: USER.into() };
+    let payload = transcript.payload(CONNECTING, Proof::default());
+    let credential = user.encode(payload).now_or_never().unwrap().unwrap();
+    let bytes = [transcript.connecting.as_slice(), &credential].concat();
+    accepting.step(Received { bytes: &bytes, ..received }).now_or_never().unwrap().unwrap();
+    assert_eq!(accepting.proven().unwrap().uid, USER);
 }

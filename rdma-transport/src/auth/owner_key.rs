@@ -10,7 +10,7 @@ use super::key::{own_uid, random};
 use super::{ClusterKey, Decoded, Method, Munge, MungeError, MungeFuture, Munged, SubKey};
 
 /// The key with which a cluster's owner and its servers authenticate each other.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, PartialEq, Debug)]
 pub struct OwnerKey(SubKey);
 
 impl OwnerKey {

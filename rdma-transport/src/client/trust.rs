@@ -9,7 +9,7 @@ use crate::auth::Method;
 use crate::handshake::{HandshakeError, Minimum, Negotiated, OTHER_CLUSTER};
 use crate::{Address, CallError, Role};
 
-/// Reads a client's keys again. Returns `None` if that fails.
+/// Reads a client's keys again. Returns `None` if that fails, or if they have not changed.
 pub type RenewAuth = Rc<dyn Fn() -> Option<Rc<dyn Method>>>;
 
 pub(super) struct Trust {

@@ -30,6 +30,7 @@
 //! | `eviction` | removing the metadata of files that have no buffered data |
 //! | `stranded` | listing and discarding the data that no name reaches |
 //! | `buffered` | listing the files that have data in the buffer |
+//! | `viewer` | which paths of other users a listing may name |
 //! | `identify` | completing the records that an abandoned partition has restored |
 //! | `quarantine` | opens and stats of the files whose records may have been lost there |
 //! | `holds` | recalling the answers of cached trees for a change |
@@ -77,6 +78,7 @@ pub mod throttle;
 mod times;
 mod truncate;
 mod unreported_size;
+pub mod viewer;
 mod write_back;
 mod writer_hold;
 

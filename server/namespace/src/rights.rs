@@ -11,6 +11,8 @@
 //!
 //! Bits that are set after the open or the exchange are cleared by the next commit or change of the
 //! size. See `set_id`.
+//!
+//! Root's open keeps the bits. Its client makes the exchange when another user writes through it.
 
 use bb_bfs::{BfsError, FoundFile, set_id_bits};
 use bb_context::authorize::signed;
@@ -56,7 +58,7 @@ impl FileAccess {
     pub(super) fn access_for(&self, request: &Request, op: &OpOpen) -> Rights {
         let mut access = access_of(op.flags);
         if access.allows(Rights::WRITE) && request.credentials.uid == 0 {
-            access = access.with(Rights::KEEP_SET_ID);
+            access = access.with(Rights::KEEP_SET_ID).with(Rights::DEFERRED_WRITE);
         }
         let claims = request.claims
             && op.reopen.is_none()
@@ -127,7 +129,7 @@ impl FileAccess {
         Ok(())
     }
 
-    /// Exchanges [`Rights::DEFERRED_WRITE`] for [`Rights::WRITE`].
+    /// Exchanges [`Rights::DEFERRED_WRITE`] for [`Rights::WRITE`], without [`Rights::KEEP_SET_ID`].
     pub(super) async fn begin_write(
         &self,
         request: &Request,
@@ -138,7 +140,8 @@ impl FileAccess {
             return Err(Failure::new(Code::Denied, "the file is not open for writing"));
         };
         self.check_result(self.ctx.bfs.clear_set_id(&proof.bfs_handle).await).await?;
-        let capability = self.issue(request, fid_of(&proof.bfs_handle), had.after_exchange());
+        let rights = Rights(had.after_exchange().0 & !Rights::KEEP_SET_ID.0);
+        let capability = self.issue(request, fid_of(&proof.bfs_handle), rights);
         Ok(NamespaceReply { capability: Some(capability), ..Default::default() })
     }
 

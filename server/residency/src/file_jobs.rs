@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::sync::Arc;
 
 use bb_files::stamp::Settling;
 use bb_mutants::Mutant;
@@ -54,6 +55,8 @@ pub(super) struct FileJob {
     pub regions: RefCell<Option<BTreeSet<RegionIndex>>>,
     /// Finds the file's path after its record has been evicted.
     pub key: Option<HandleKey>,
+    /// The file's last known path when the job was submitted.
+    pub first_path: Option<Arc<[u8]>>,
     pub fid: Fid,
     pub partition: Rc<Partition>,
     /// This node's tenure when the job started. The job's state is invalid in a later tenure,
@@ -99,7 +102,7 @@ impl FileJob {
         residency: Kind,
         range: Range,
     ) -> Self {
-        let key = partition.file(fid).map(|record| record.key);
+        let record = partition.file(fid);
         Self {
             op,
             region_op: Cell::new(op),
@@ -107,7 +110,8 @@ impl FileJob {
             is_queued: Cell::new(false),
             started: Cell::new(false),
             regions: RefCell::new(None),
-            key,
+            first_path: record.as_ref().and_then(|record| record.path.clone()),
+            key: record.map(|record| record.key),
             fid,
             tenure: partition.tenure(),
             partition,

@@ -4,6 +4,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_context::authorize::{check_operation, operation_owner};
+use bb_files::FileContext;
+use bb_files::viewer::Viewer;
 use bb_partition::Partition;
 use bb_partition::file::quarantine;
 use bb_partition::region::mutation::Range;
@@ -13,7 +15,7 @@ use bb_proto::meta::{
     OperationStatus, Residency as Kind, decode, encode,
 };
 use bb_proto::{Capability, ClientSequence, Code, Failure, OpId, RegionIndex, SessionId};
-use bb_transport::{Incoming, Response};
+use bb_transport::{Incoming, Peer, Response};
 use futures_util::stream::{self, StreamExt};
 
 use super::ResidencyService;
@@ -28,6 +30,8 @@ pub const PAGE_OPERATIONS: usize = 48;
 const PATH_LOOKUPS_IN_FLIGHT: usize = 4;
 /// A listing must work while the backing file system hangs.
 const PATH_TIMEOUT: Duration = Duration::from_millis(50);
+/// The check makes a few calls for each directory of a path.
+const PERMISSION_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The failure for an operation that this node no longer runs.
 fn lost(op: u64) -> Failure {
@@ -173,7 +177,7 @@ impl ResidencyService {
         };
         let jobs = self.queue.list(OpId(message.after), PAGE_OPERATIONS, is_wanted);
         let entries = stream::iter(&jobs).map(async |job| OperationEntry {
-            path: self.path_of(job).await,
+            path: self.path_for(job, &request.peer).await,
             state: job.state(),
             fid: job.fid.into(),
             residency: job.residency.into(),
@@ -184,6 +188,26 @@ impl ResidencyService {
         let operations = entries.buffered(PATH_LOOKUPS_IN_FLIGHT).collect().await;
         let more = jobs.len() == PAGE_OPERATIONS;
         Ok(Response::body(encode(&OperationListReply { operations, more })))
+    }
+
+    /// Like [`Self::path_of`], unless the file has moved to a directory that the peer cannot list.
+    async fn path_for(&self, job: &FileJob, peer: &Peer) -> Vec<u8> {
+        let path = self.path_of(job).await;
+        let first_path = job.first_path.as_deref().unwrap_or_default();
+        if path.is_empty() || path == first_path {
+            return path;
+        }
+        let ctx = FileContext::from(&self.ctx);
+        let check = async {
+            match Viewer::of(&ctx, peer).await? {
+                Some(mut viewer) => viewer.may_see(&path).await,
+                None => Ok(true),
+            }
+        };
+        match self.ctx.rt.timeout(PERMISSION_TIMEOUT, Box::pin(check)).await {
+            Ok(Ok(true)) => path,
+            _ => first_path.to_vec(),
+        }
     }
 
     /// The last known path of the job's file, or nothing.

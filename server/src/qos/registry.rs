@@ -7,6 +7,7 @@ use bb_cluster::{AnnexChange, Command, RuleCommand};
 use bb_context::authorize::{check_admin, effective_credentials, visible_user};
 use bb_context::event_queue::unix_ms;
 use bb_files::FileContext;
+use bb_files::viewer::Viewer;
 use bb_membership::Membership;
 use bb_proto::meta::{Credentials, decode, encode};
 use bb_proto::qos::{
@@ -17,7 +18,6 @@ use bb_proto::{Code, Failure};
 use bb_transport::{Incoming, Peer, Response};
 
 use crate::rule_path::{normalized, real_directory};
-use crate::viewer::Viewer;
 
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(2);
 

@@ -1,6 +1,7 @@
 //! Finds trees for a user, and hides the paths that the user may not see.
 
 use bb_cluster::Tree;
+use bb_files::viewer::Viewer;
 use bb_proto::Failure;
 use bb_proto::meta::{Credentials, PFid};
 use bb_proto::stranded::ancestors;
@@ -9,7 +10,6 @@ use bb_transport::Peer;
 
 use super::TreeRegistry;
 use crate::rule_path::{normalized, real_directory};
-use crate::viewer::Viewer;
 
 impl TreeRegistry {
     /// Describes the trees to the peer. A hidden tree stays in the list without its path, because

@@ -89,7 +89,10 @@ impl Call {
             }
             let open = handle.and_then(|handle| self.worker.file(handle).ok());
             match open.filter(|open| open.is_writable()) {
-                Some(open) => open.file.truncate(size).await,
+                Some(open) => {
+                    open.begin_change(Some(self.caller.credentials.uid)).await.map_err(errno)?;
+                    open.file.truncate(size).await
+                }
                 None => self.client.truncate_at(self.target.place(), size).await,
             }
             .map_err(errno)?;

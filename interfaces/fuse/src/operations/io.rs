@@ -163,6 +163,7 @@ impl FileCall {
         payer: Option<Payer>,
     ) -> Result<u32, Errno> {
         let (file, has) = (&self.open.file, |flag| flags.is_some_and(|flags| flags & flag != 0));
+        self.open.begin_change(payer.as_ref().map(|payer| payer.uid)).await.map_err(errno)?;
         // The server decides where an append goes, because other hosts may append too. The write
         // reads the flag before it first waits.
         file.set_append(has(libc::O_APPEND));
@@ -190,11 +191,12 @@ impl FileCall {
     /// Like [`Self::write`], for a write that has been answered.
     pub async fn write_early(self, data: WriteData, len: usize, offset: u64, payer: Option<Payer>) {
         let (file, node) = (&self.open.file, self.open.node);
-        let write = async {
+        let write = pin!(async {
+            self.open.begin_change(payer.as_ref().map(|payer| payer.uid)).await?;
             file.set_append(false);
-            file.run_acknowledged(len, pin!(self.pwrite(data, len, offset, payer))).await;
-        };
-        self.worker.turns.run(node, write).await;
+            self.pwrite(data, len, offset, payer).await
+        });
+        self.worker.turns.run(node, file.run_acknowledged(len, write)).await;
         lock(&self.mount.early_writes).finish(node, &(offset..offset + len as u64));
         self.end_write(len, offset);
     }
@@ -246,7 +248,14 @@ impl FileCall {
         self.open.appends.check()
     }
 
-    pub async fn allocate(self, mode: i32, offset: u64, len: u64) -> Result<(), Errno> {
+    pub async fn allocate(
+        self,
+        uid: Option<u32>,
+        mode: i32,
+        offset: u64,
+        len: u64,
+    ) -> Result<(), Errno> {
+        self.open.begin_change(uid).await.map_err(errno)?;
         self.open.file.allocate(mode, offset, len).await.map_err(errno)?;
         if mode & libc::FALLOC_FL_KEEP_SIZE == 0
             && let Some(node) = lock(&self.mount.nodes).get(self.open.node)

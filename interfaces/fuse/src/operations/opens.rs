@@ -50,6 +50,15 @@ impl OpenFile {
         self.file.flags() & libc::O_ACCMODE != libc::O_RDONLY
     }
 
+    /// Precedes a change by the user `uid`, to whom root may have passed the descriptor. The kernel
+    /// names no user when it writes pages back.
+    pub async fn begin_change(&self, uid: Option<u32>) -> bb_client::Result<()> {
+        match uid {
+            None | Some(0) => Ok(()),
+            Some(_) => self.file.begin_unprivileged_write().await,
+        }
+    }
+
     /// True if the access mode allows a mapping that writes to the file.
     fn is_mappable(&self) -> bool {
         self.file.flags() & libc::O_ACCMODE == libc::O_RDWR

@@ -244,11 +244,11 @@ impl InTree<'_> {
                 ..view.job(scope, node.number)
             })
             .await?;
-        for hidden in
-            state.failures.iter_mut().filter(|it| ![0, view.tree.uid, it.uid].contains(&caller.uid))
-        {
+        let failures = state.failures.iter_mut();
+        for hidden in failures.filter(|failed| caller.uid != 0 && caller.uid != failed.uid) {
             hidden.path.clone_from(&view.tree.path);
-            "a name of another user was not published".clone_into(&mut hidden.failure.detail);
+            let why = format!("a name of user {} was not published", hidden.uid);
+            hidden.failure = Failure::errno(libc::EIO, why);
         }
         Ok(TreeDetail { publishing: Some(state), ..TreeDetail::default() })
     }

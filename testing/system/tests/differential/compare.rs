@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 
 use bb_client::blocking::Client;
 use bb_proto::meta::Residency;
-use bb_testkit::{Auth, ClusterSpec, ServerSpec, Thresholds, clock};
+use bb_testkit::{ServerSpec, Thresholds, clock};
 
 use crate::model::{IMITATES_OLD_KERNEL, epilogue};
 use crate::processes::{Processes, Reply, STEP_SECONDS, reap_orphans};
@@ -59,8 +59,7 @@ impl Site {
         // The text continues the table `[cluster]`.
         let tables = format!("region = {REGION_BYTES}\n");
         let servers = vec![ServerSpec { tables, ..server(2, 1024) }; 3];
-        // The programs change their user, which a library's session does not survive with munge.
-        let cluster = TestCluster::started(ClusterSpec { auth: Auth::None, ..spec(servers) });
+        let cluster = TestCluster::started(spec(servers));
         let mut cc = Command::new("cc");
         cc.args(["-std=gnu11", "-D_GNU_SOURCE", "-Wall", "-Wextra", "-Werror", "-O1", "-g"]);
         cc.arg(format!("-DFILE_BYTES_MAX={FILE_BYTES_MAX}"));

@@ -11,6 +11,7 @@ mod bad_days;
 mod bbd_check;
 mod bbd_json;
 mod broken_links;
+mod changed_user;
 mod client_settings;
 mod commands;
 mod compat;

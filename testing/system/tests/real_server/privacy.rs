@@ -119,3 +119,29 @@ fn real_users_work_in_trees_below_a_directory_that_they_cannot_list() {
     site.run(BEN, 0, "bbctl sync -r /scratch/known");
     assert!(site.cluster.bfs().join("scratch/known/output/new").is_dir());
 }
+
+#[test]
+fn real_operations_do_not_follow_a_file_into_a_private_directory() {
+    let Some(site) = Site::start("privacy-operations") else { return };
+    site.mkdir("public", ANN, 0o755);
+    site.mkdir("secret", ANN, 0o700);
+    site.run(ANN, 0, "bbctl cp /etc/passwd bb:/public/file");
+    site.run(BEN, 0, "bbctl sync /public/file");
+    site.run(ANN, 0, "bbctl mv /public/file /public/renamed");
+    assert!(site.run(BEN, 0, "bbctl ops list --all").contains("/public/renamed"));
+    site.run(ANN, 0, "bbctl mv /public/renamed /secret/file");
+    let listed = site.run(BEN, 0, "bbctl ops list --all");
+    assert!(listed.contains("/public/file") && !listed.contains("secret"), "{listed}");
+    assert!(site.run(ROOT, 0, "bbctl ops list --all").contains("/secret/file"));
+}
+
+#[test]
+fn real_failed_publication_names_a_file_only_to_its_owner() {
+    let Some(site) = Site::start("privacy-publication") else { return };
+    site.mkdir("shared", BEN, 0o777);
+    site.run(BEN, 0, "bbctl tree write-back /shared");
+    site.run(ANN, 0, "bbctl cp /etc/passwd bb:/shared/secret");
+    fs::write(site.cluster.bfs().join("shared/secret"), "a conflict").expect("writes");
+    let reported = site.run(BEN, 1, "bbctl sync -r /shared");
+    assert!(reported.contains("a name of user 4242 was not published"), "{reported}");
+}

@@ -32,6 +32,12 @@ fn server_notifies_extends_its_timeout_reloads_and_logs_priorities() {
     cluster.wait("three voters", 60, |status| status["raft"]["spare_voters"] == 1);
     (0..3).for_each(|index| cluster.kill(index));
 
+    // A setting that differs from the cluster's gives a warning at the start.
+    let config = cluster.servers[0].config();
+    let formatted = std::fs::read_to_string(&config).expect("reads");
+    let original = formatted.replace("[cluster]\n", "[cluster]\nregion = \"64MiB\"\n");
+    std::fs::write(&config, &original).expect("writes");
+
     let directory = tempfile::tempdir().expect("a directory");
     let (socket_path, journal_path) =
         (directory.path().join("notify"), directory.path().join("log"));
@@ -57,10 +63,9 @@ fn server_notifies_extends_its_timeout_reloads_and_logs_priorities() {
 
     // The socket's queue fills from here on, which must not affect the server.
     let log = || std::fs::read_to_string(&journal_path).expect("reads");
-    let original = std::fs::read_to_string(cluster.servers[0].config()).expect("reads");
     let reload = |level: &str, expected: &str| {
         let text = original.replace("[node]\n", &format!("[node]\nlog_level = \"{level}\"\n"));
-        std::fs::write(cluster.servers[0].config(), text).expect("writes");
+        std::fs::write(&config, text).expect("writes");
         kill_process(pid, Signal::HUP).expect("signals");
         let is_logged = || Ok(log().lines().any(|line| line.starts_with(expected)));
         clock::wait(expected, 30, || is_logged().inspect(|_| drop(cluster.code_and_status())))

@@ -31,6 +31,11 @@ const SCRIPT: &str = r#"
     test "$(stat -c %u:%g:%a project/result)" = 4242:5000:660
     cp /bin/true program; chmod 111 program; bob ./program; denied bob cat program
     cp /bin/true setuid; chmod 4777 setuid; bob sh -c 'echo >>setuid'; test "$(stat -c %a setuid)" = 777
+    # Root opens the file, and passes the descriptor.
+    for change in 'write(3, b"x")' 'ftruncate(3, 1)' 'posix_fallocate(3, 0, 100000)'; do
+        chmod 4755 setuid; exec 3<>setuid; echo >&3; sync setuid; test "$(stat -c %a setuid)" = 4755
+        bob /usr/bin/python3 -c "import os; os.$change"; exec 3>&-; test "$(stat -c %a setuid)" = 755
+    done
     setfattr -n trusted.note -v 1 public; test -z "$(alice getfattr -m - public)"
     denied setfattr -n trusted.burstbay.tag -v 1 public; test ! -e .burstbay; denied mkdir .burstbay
 "#;

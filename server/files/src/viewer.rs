@@ -1,18 +1,18 @@
-//! Decides which directories of other users a listing may name.
+//! Decides which paths of other users a listing may name.
 
 use std::collections::BTreeMap;
 
 use bb_bfs::{Bfs, BfsError, confirmed};
 use bb_context::authorize::{effective_credentials, visible_user};
-use bb_files::FileContext;
-use bb_files::context::to_failure;
 use bb_proto::Failure;
 use bb_proto::meta::Credentials;
 use bb_proto::stranded::ancestors;
 use bb_transport::Peer;
 
+use crate::context::{FileContext, to_failure};
+
 /// An ordinary user, during one request.
-pub(crate) struct Viewer<'a> {
+pub struct Viewer<'a> {
     bfs: &'a dyn Bfs,
     caller: Credentials,
     /// The directories that have been checked. Most paths share their upper directories.
