@@ -21,7 +21,17 @@ pub fn client() -> Outcome {
 
 /// Installs the build of `./x install`, servers included.
 pub fn release() -> Outcome {
-    check(Parts::All, Build::Install)
+    check(Parts::All, Build::Install)?;
+    check_fast_cipher(&target_directory()?.join(Build::Install.directory()).join("bbd"))
+}
+
+/// A build setting can remove AWS-LC's AVX-512 code, which doubles the cost of encryption.
+fn check_fast_cipher(server: &Path) -> Outcome {
+    let symbols = output(command("nm").arg(server))?;
+    if cfg!(target_arch = "x86_64") && !symbols.contains("aes_gcm_encrypt_avx512") {
+        return Err(format!("{} lacks the cipher's AVX-512 code", server.display()));
+    }
+    Ok(())
 }
 
 struct Installation {
