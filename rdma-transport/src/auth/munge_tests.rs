@@ -258,7 +258,7 @@ fn invariant_17_proof_of_a_ticket_is_valid_for_one_connection() {
         binding: None,
         received,
     };
-    let user = Process { site: site.clone(), uid: USER.into() };
+    let user = Process { site, uid: USER.into() };
     let payload = transcript.payload(CONNECTING, Proof::default());
     let credential = user.encode(payload).now_or_never().unwrap().unwrap();
     let bytes = [transcript.connecting.as_slice(), &credential].concat();
