@@ -11,7 +11,7 @@ use libc::{c_char, c_int, dev_t, mode_t};
 use crate::ffi_boundary::{Errno, Result, fail};
 use crate::library::{self, Connection};
 use crate::open_file::OpenFile;
-use crate::paths::{LastLink, Location, MountPoints};
+use crate::paths::{LastLink, Location, MountPoints, parents};
 use crate::{ancestors, closing, credentials, fd_table, learned_mount, memfd, monitor, syscalls};
 
 /// Open flags that are ignored for buffer files. They include O_DIRECT, because there is no page
@@ -34,7 +34,8 @@ unsafe fn locate(path: *const c_char, last_link: LastLink) -> Result<Location> {
     let path = unsafe { CStr::from_ptr(path) };
     match library::loaded_settings().settings {
         Ok(settings) => {
-            learned_mount::mounts_for(&settings.mounts, path, client)?.locate(path, last_link)
+            let path = parents::resolve(&settings.mounts, path, client)?;
+            learned_mount::mounts_for(&settings.mounts, &path, client)?.locate(&path, last_link)
         }
         // Without the settings, it is unknown whether the path belongs to the buffer.
         Err(error) if error.is_shortage() => fail(error.errno(), &error.message),
@@ -257,6 +258,7 @@ pub unsafe fn below_mount(path: *const c_char, out: *mut c_char) -> Result<bool>
     // SAFETY: guaranteed by the caller, and not null.
     let path = unsafe { CStr::from_ptr(path) };
     let settings = library::settings()?;
+    let path = parents::resolve(&settings.mounts, path, client)?;
     let Some(mut rest) = settings.mounts.below_mount(path.to_bytes())? else { return Ok(false) };
     if rest.is_empty() {
         rest.push(b'/');

@@ -13,6 +13,36 @@ static void create_and_check(const char *path)
     CHECK(ime_native_stat(path, &st) == 0 && (size_t)st.st_size == strlen(path));
 }
 
+/* `root` is one spelling of the directory, which has the file "f". */
+static void check_parents(const char *root)
+{
+    static const struct { const char *rest; int error; } cases[] = {
+        {"a/b/../../f", 0}, {"relative/../../f", 0}, {"absolute/../../f", 0},
+        {"relative/c/../../../f", 0}, {"relative/../f", ENOENT}, {"missing/../f", ENOENT},
+        {"f/../f", ENOTDIR}, {"loop/../f", ELOOP}, {"outside/../f", EXDEV},
+    };
+    for (size_t i = 0; i < sizeof cases / sizeof *cases; i++) {
+        char path[2 * PATH_MAX];
+        struct stat st;
+        snprintf(path, sizeof path, "%s/%s", root, cases[i].rest);
+        if (cases[i].error)
+            FAILS(ime_native_stat(path, &st), cases[i].error);
+        else
+            CHECK(ime_native_stat(path, &st) == 0 && S_ISREG(st.st_mode));
+    }
+}
+
+/* Creates the names that check_parents uses, directly on the backing file system. */
+static void make_links(const char *bfs, const char *dir)
+{
+    char target[PATH_MAX];
+    snprintf(target, sizeof target, "%s/%s/a/b", bfs, dir);
+    CHECK(chdir(bfs) == 0 && chdir(dir) == 0);
+    CHECK(mkdir("a", 0700) == 0 && mkdir("a/b", 0700) == 0 && mkdir("a/b/c", 0700) == 0);
+    CHECK(symlink("a/b", "relative") == 0 && symlink(target, "absolute") == 0);
+    CHECK(symlink("loop", "loop") == 0 && symlink("/proc/sys", "outside") == 0);
+}
+
 int main(int argc, char **argv)
 {
     char path[6][PATH_MAX], converted[PATH_MAX];
@@ -47,6 +77,12 @@ int main(int argc, char **argv)
     snprintf(path[0], PATH_MAX, "ime://%s/%s/f", mount, dir);
     FAILS(ime_native_open(path[0], O_RDONLY, 0), EINVAL);
     FAILS(ime_native_open("ime:///elsewhere/f", O_RDONLY, 0), ENOENT);
+    make_links(bfs, dir);
+    snprintf(path[0], PATH_MAX, "ime://%s/%s", bfs, dir);
+    snprintf(path[1], PATH_MAX, "ime://%s", dir);
+    snprintf(path[2], PATH_MAX, "%s/%s", link, dir);
+    for (int i = 0; i < 3; i++)
+        check_parents(path[i]);
     CHECK(ime_native_finalize() == 0);
     return 0;
 }

@@ -297,6 +297,14 @@ impl Client {
         })
     }
 
+    /// See [`crate::Client::parent_of`].
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub fn parent_of(&self, path: &[u8]) -> Result<Vec<u8>> {
+        as_client!(self, client, client.parent_of(path))
+    }
+
     /// Truncates by path.
     ///
     /// # Errors

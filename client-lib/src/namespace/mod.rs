@@ -6,6 +6,7 @@ pub(crate) mod directory_reader;
 pub(crate) mod entries;
 pub(crate) mod name_hints;
 pub(crate) mod open_ahead;
+mod parents;
 pub(crate) mod place;
 pub(crate) mod removed;
 pub(crate) mod reopen;

@@ -60,22 +60,14 @@ const REMOVAL_BATCH_ENTRIES: usize = 4096;
 /// One run of `rm`.
 struct Removal<'a> {
     session: &'a Session,
-    empties_linked: bool,
     files: Cell<u64>,
     directories: Cell<u64>,
 }
 
 /// Removes files and directories.
 pub async fn rm(session: &Session, rm: &Rm) -> u64 {
-    remove_all(session, rm, false).await
-}
-
-/// Like [`rm`]. With `empties_linked`, an argument that is a symbolic link to a directory also
-/// stands for the contents of that directory.
-pub async fn remove_all(session: &Session, rm: &Rm, empties_linked: bool) -> u64 {
     report::hold_errors();
-    let removal =
-        Removal { session, empties_linked, files: Cell::new(0), directories: Cell::new(0) };
+    let removal = Removal { session, files: Cell::new(0), directories: Cell::new(0) };
     let resolver = Resolver::new(session, Effect::Destructive);
     let resolved = resolver.each_existing(&rm.paths).await;
     for (text, result) in rm.paths.iter().zip(resolved) {
@@ -118,12 +110,8 @@ impl Removal<'_> {
     async fn remove(&self, path: &[u8], rm: &Rm) {
         let session = self.session;
         match session.client.lstat(path).await {
-            Ok(of) if kind_of_mode(of.mode) == Kind::Link && self.empties_linked => {
-                self.remove_link_and_contents(path).await;
-            }
             Ok(of) if kind_of_mode(of.mode) != Kind::Directory => self.unlink(path).await,
-            // The root directory cannot be removed.
-            Ok(_) if rm.recursive => self.remove_tree(path, path == b"/").await,
+            Ok(_) if rm.recursive => self.remove_tree(path).await,
             Ok(_) => {
                 let error = CommandError::from_errno(libc::EISDIR);
                 session.report_error(error.cannot("remove", &session.shown(path)));
@@ -140,28 +128,7 @@ impl Removal<'_> {
         }
     }
 
-    async fn remove_link_and_contents(&self, link: &[u8]) {
-        let (session, failures) = (self.session, self.session.failures());
-        let target = Resolver::new(session, Effect::Harmless).follow(link).await.ok();
-        if let Some((path, target)) =
-            target.filter(|(_, of)| kind_of_mode(of.mode) == Kind::Directory)
-        {
-            match session.client.stat(b"/").await {
-                Ok(root) if root.inode != target.inode => self.remove_tree(&path, true).await,
-                Ok(_) => session.report_error(
-                    CommandError::new(libc::EINVAL, "it leads to the root of the buffer")
-                        .cannot("remove", &session.shown(link)),
-                ),
-                Err(error) => session.report_path_error("remove", link, &error),
-            }
-        }
-        // The link stays after a failure, so that the command can be repeated.
-        if session.failures() == failures {
-            self.unlink(link).await;
-        }
-    }
-
-    async fn remove_tree(&self, root: &[u8], keeps_root: bool) {
+    async fn remove_tree(&self, root: &[u8]) {
         let session = self.session;
         let entries = tree::walk_buffer(session, root, false);
         let entries = tree::reporting(entries, |error| session.report_error(error));
@@ -170,7 +137,8 @@ impl Removal<'_> {
             stream::iter(batch.iter().filter(|entry| entry.node.kind != Kind::Directory))
                 .for_each_concurrent(NAMESPACE_REQUESTS_MAX, |entry| self.unlink(&entry.node.path))
                 .await;
-            batch.retain(|entry| entry.is_leaving && !(keeps_root && entry.node.path == root));
+            // The root directory cannot be removed.
+            batch.retain(|entry| entry.is_leaving && entry.node.path != b"/");
             let depth = |entry: &Entry| {
                 entry.node.path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()).count()
             };

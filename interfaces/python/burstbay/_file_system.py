@@ -87,6 +87,8 @@ class FileSystem(AbstractFileSystem):
         own = {name: value for name, value in options.items() if name not in _GENERIC_OPTIONS}
         self._settings = _connections.settings_of(own)
         self.auto_mkdir = auto_mkdir
+        # fsspec also calls this method on the class, which has no connection to resolve "..".
+        self._strip_protocol = self._resolved  # type: ignore[method-assign]
 
     @property
     def _connection(self) -> _native.Connection:
@@ -101,7 +103,22 @@ class FileSystem(AbstractFileSystem):
         if _OTHER_URL.match(text):
             raise ValueError(f"not a path in the buffer: {text!r}")
         rest = text[3:] if text.startswith("bb:/") else text
-        return posixpath.normpath("/" + rest.lstrip("/"))
+        return "/" + "/".join(name for name in rest.split("/") if name not in ("", "."))
+
+    def _resolved(self, path: Any) -> Any:
+        """The path without "..", which after a symbolic link means the parent of its target."""
+        if isinstance(path, list):
+            return [self._resolved(one) for one in path]
+        stripped = type(self)._strip_protocol(path)
+        if ".." not in stripped:
+            return stripped
+        at = "/"
+        for name in stripped.split("/")[1:]:
+            if name != "..":
+                at = posixpath.join(at, name)
+            elif at != "/":
+                at = os.fsdecode(self._connection.parent_of(os.fsencode(at)))
+        return at
 
     def unstrip_protocol(self, name: str) -> str:
         return f"bb://{self._strip_protocol(name)}"
@@ -601,7 +618,11 @@ class FileSystem(AbstractFileSystem):
     def _resolve(self, text: str, action: str, force: int) -> list[bytes]:
         """Reads a path as bbctl does, but keeps fsspec's patterns and its relative paths."""
         if text.lower().startswith("ime:") or (text.startswith("/") and not has_magic(text)):
-            plain = posixpath.normpath(text) if text.startswith("/") else text
+            plain = text
+            if text.startswith("/"):
+                # A path under a mount point need not exist in the buffer.
+                with contextlib.suppress(FileNotFoundError):
+                    plain = self._resolved(text)
             return self._connection.resolve(os.fsencode(plain), action, force)
         is_destructive = force != 0 or action.startswith("purge")
         try:

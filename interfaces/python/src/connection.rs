@@ -205,6 +205,10 @@ impl Connection {
         })
     }
 
+    fn parent_of(&self, py: Python<'_>, path: &[u8]) -> PyResult<Vec<u8>> {
+        self.call(py, (path, false), async |scope, path| scope.client.parent_of(&path).await)
+    }
+
     fn chmod(&self, py: Python<'_>, path: &[u8], mode: u32) -> PyResult<()> {
         self.call(py, (path, false), async move |scope, path| scope.client.chmod(&path, mode).await)
     }

@@ -57,7 +57,7 @@ def test_reads_and_writes_take_any_contiguous_buffer(fs, here):
 
 
 def test_urls_and_unusual_names(fs, here):
-    for url in [f"bb:/{here}/a", f"bb://{here}//./a/", pathlib.Path(f"bb:/{here}/x/../a")]:
+    for url in [f"bb:/{here}/a", f"bb://{here}//./a/", pathlib.Path(f"bb:/{here}/a")]:
         assert fs._strip_protocol(url) == f"{here}/a"
     names = [f"{here}/{name}" for name in ["a[1]", "a1", "new\nline", "é #?", "\udcff"]]
     fs.pipe(dict.fromkeys(names, b"x"))

@@ -4,6 +4,7 @@ import errno
 import gzip
 import shutil
 
+import fsspec
 import numpy
 import pandas
 import pytest
@@ -28,6 +29,18 @@ def linked(fs, here, backing):
     pandas.DataFrame({"v": [3]}).to_parquet(f"bb://{here}/set/k=2/a.parquet")
     (backing / "set/k=1").symlink_to("../store")
     return f"{here}/set"
+
+
+def test_parent_of_a_link_is_the_parent_of_its_target(fs, here, linked):
+    fs.pipe({f"{here}/mesh": b"right", f"{linked}/mesh": b"wrong"})
+    assert fs.cat(f"{linked}/k=1/../mesh") == b"right"
+    with fsspec.open(f"bb://{linked}/k=1/../mesh") as file:
+        assert file.read() == b"right"
+    assert fs.cat(f"/..{linked}/k=2/../mesh") == b"wrong"
+    assert not fs.exists(f"{linked}/missing/../mesh")
+    fs.rm(f"{linked}/k=1/../mesh")
+    assert fs.exists(f"{linked}/mesh")
+    assert not fs.exists(f"{here}/mesh")
 
 
 def test_data_set_has_the_rows_behind_a_link_or_fails(fs, backing, linked, tmp_path):

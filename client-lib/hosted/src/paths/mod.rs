@@ -11,6 +11,7 @@
 //! Paths in the cluster start at the root of the backing file system.
 
 pub mod links;
+pub mod parents;
 
 use std::ffi::CStr;
 
@@ -164,7 +165,8 @@ impl MountPoints {
         if self.mount.is_empty() || path.is_empty() || path.len() > PATH_BYTES_MAX {
             return Ok(None);
         }
-        if path[0] == b'/' {
+        // The name before a ".." may be a local link.
+        if path[0] == b'/' && parents::next_dots(path, 0).is_none() {
             let plain = normalize(path);
             if let Some(rest) = below(&plain, &self.mount) {
                 return Ok(Some(rest.to_vec()));

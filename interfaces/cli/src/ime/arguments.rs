@@ -197,9 +197,8 @@ pub struct Lsfiles {
 
 /// Remove files from the buffer and from the backing file system.
 ///
-/// For a symbolic link, only the link is removed. With -r, however, an argument that is a link to a
-/// directory also loses all contents of that directory. The command does nothing at all if an option
-/// is wrong.
+/// For a symbolic link, only the link is removed, also with -r. The command does nothing at all if an
+/// option is wrong.
 #[derive(Parser)]
 #[command(name = Self::NAME)]
 pub struct Remove {

@@ -140,7 +140,7 @@ impl Tool for Remove {
     fn run(&self) -> u64 {
         let rm = Rm { recursive: self.recursive, force: false, paths: self.common.paths.clone() };
         with_session(Self::NAME, &self.common, async |session| {
-            namespace::remove_all(session, &rm, rm.recursive).await;
+            namespace::rm(session, &rm).await;
         })
     }
 }

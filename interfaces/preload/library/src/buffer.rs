@@ -175,8 +175,9 @@ impl FileSystem for Buffer {
     fn expand_alias(&self, path: &CStr) -> Result<Vec<u8>> {
         let connect =
             || self.client().map_err(|Errno(errno)| bb_hosted::ffi_boundary::Errno(errno));
-        let mounts = learned_mount::mounts_for(&self.mounts, path, connect).map_err(errno)?;
-        mounts.resolve(path).map_err(errno)?.ok_or(Errno(libc::ENOENT))
+        let path = paths::parents::resolve(&self.mounts, path, connect).map_err(errno)?;
+        let mounts = learned_mount::mounts_for(&self.mounts, &path, connect).map_err(errno)?;
+        mounts.resolve(&path).map_err(errno)?.ok_or(Errno(libc::ENOENT))
     }
 
     fn open(&self, target: &Target, flags: c_int, mode: u32) -> Result<Opened> {

@@ -106,11 +106,14 @@ pub fn rm(site: &Site) {
         "c other other/b\ndangling directory sub\n",
     );
     site.fails("ime-rm ime://top/tree", 1, "Is a directory");
-    site.prints(&format!("ime-rm -r ime://top/tree/directory; {left}"), "c other\ndangling sub\n");
+    site.prints(
+        &format!("ime-rm -r ime://top/tree/directory; {left}"),
+        "c other other/b\ndangling sub\n",
+    );
     site.prints("ime-rm -r $SCRATCH/top/tree; ls $SCRATCH/top | xargs", "c other\n");
     site.prints("ln -s .. $SCRATCH/top/root", "");
-    for root in ["ime://", "$SCRATCH", "ime://top/root"] {
+    for root in ["ime://", "$SCRATCH"] {
         site.fails(&format!("ime-rm -r {root}"), 1, "the root of the buffer");
     }
-    site.prints("ls $SCRATCH/top | xargs", "c other root\n");
+    site.prints("ime-rm -r ime://top/root/; ls $SCRATCH/top | xargs", "c other\n");
 }
