@@ -192,6 +192,12 @@ pub struct OperationEntry {
     /// The user who requested it, if authentication is on.
     #[prost(uint32, optional, tag = "7")]
     pub owner: Option<u32>,
+    /// The first byte of the file that it covers.
+    #[prost(uint64, tag = "8")]
+    pub start: u64,
+    /// The end of those bytes. Servers before version 22 send no range.
+    #[prost(uint64, optional, tag = "9")]
+    pub end: Option<u64>,
 }
 
 /// Starts a sync of all files whose records a node serves, or asks for its progress.

@@ -184,6 +184,8 @@ impl ResidencyService {
             automatic: job.is_automatic(),
             started: job.started.get(),
             owner: job.owner,
+            start: job.range.start,
+            end: Some(job.range.end),
         });
         let operations = entries.buffered(PATH_LOOKUPS_IN_FLIGHT).collect().await;
         let more = jobs.len() == PAGE_OPERATIONS;

@@ -58,7 +58,9 @@ impl Shard {
         let probe = self.bfs_probe.problem(&self.ctx.rt, || self.ctx.bfs.check());
         let shards = self.links.call_all(async move |shard| shard.own_figures(request).await);
         let node = self.ctx.shared.node;
-        let writes = self.write_probe.problem(&self.ctx.rt, || self.ctx.bfs.probe_writes(node));
+        let oldest_call = self.ctx.bfs.calls().oldest;
+        let write = || self.ctx.bfs.probe_writes(node);
+        let writes = self.write_probe.problem(&self.ctx.rt, oldest_call, write);
         let (mut bfs_problem, write_problem, shards) = join3(probe, writes, shards).await;
         if bfs_problem.is_empty() {
             // The probe passes through only one of the pools.

@@ -15,15 +15,16 @@ const COUNTER_BITS: u32 = 24;
 /// Returns at most one failed sync for each file.
 pub async fn find(client: &Client) -> Vec<OperationEntry> {
     let mut unresolved = Vec::new();
-    for by_process in last_syncs(client.operations(true).await.operations).into_values() {
-        let syncs = || by_process.values();
-        let Some(failed) = syncs().find(|sync| sync.state.failure.is_some()) else { continue };
-        if syncs().any(|sync| !sync.state.ended) {
-            // That sync is the repetition, and the wait reports its result.
-            continue;
-        }
-        // Another primary's success may be earlier or later, so the file's state decides.
-        let success = syncs().find(|sync| sync.state.failure.is_none());
+    for syncs in last_syncs(client.operations(true).await.operations).into_values() {
+        // The wait reports the result of a repetition that is in progress.
+        let is_being_repeated = |failed: &OperationEntry| {
+            syncs.iter().any(|sync| !sync.state.ended && covers(sync, failed))
+        };
+        let mut failures = syncs.iter().filter(|sync| sync.state.failure.is_some());
+        let Some(failed) = failures.find(|failed| !is_being_repeated(failed)) else { continue };
+        // Another primary's success may be earlier or later, and several parts may cover the failed
+        // range together, so the file's state decides.
+        let success = syncs.iter().find(|sync| sync.state.failure.is_none());
         if let Some(success) = success
             && (is_synced(client, success).await || is_synced(client, failed).await)
         {
@@ -34,18 +35,25 @@ pub async fn find(client: &Client) -> Vec<OperationEntry> {
     unresolved
 }
 
-/// Each server process's last requested sync of each file. A cancelled sync repeats nothing.
-fn last_syncs(mut operations: Vec<OperationEntry>) -> BTreeMap<Fid, BTreeMap<u64, OperationEntry>> {
+fn covers(sync: &OperationEntry, other: &OperationEntry) -> bool {
+    sync.start <= other.start && other.end.unwrap_or(u64::MAX) <= sync.end.unwrap_or(u64::MAX)
+}
+
+/// The requested syncs of each file that no later one of the same server process covers. A cancelled
+/// sync repeats nothing.
+fn last_syncs(mut operations: Vec<OperationEntry>) -> BTreeMap<Fid, Vec<OperationEntry>> {
     operations.retain(|entry| {
         let is_cancelled = entry.state.failure.as_ref().map(Failure::kind) == Some(Code::Cancelled);
         entry.residency() == Residency::Sync && !entry.automatic && !is_cancelled
     });
     let plain_id = |entry: &OperationEntry| entry.state.op & !OPERATION_DISCARDS;
     operations.sort_by_key(plain_id);
-    let mut by_file: BTreeMap<Fid, BTreeMap<u64, OperationEntry>> = BTreeMap::new();
+    let process_of = |entry: &OperationEntry| plain_id(entry) >> COUNTER_BITS;
+    let mut by_file: BTreeMap<Fid, Vec<OperationEntry>> = BTreeMap::new();
     for sync in operations {
-        let process = plain_id(&sync) >> COUNTER_BITS;
-        by_file.entry(sync.fid.into()).or_default().insert(process, sync);
+        let syncs = by_file.entry(sync.fid.into()).or_default();
+        syncs.retain(|earlier| process_of(earlier) != process_of(&sync) || !covers(&sync, earlier));
+        syncs.push(sync);
     }
     by_file
 }
@@ -67,20 +75,27 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn cancelled_sync_does_not_hide_an_earlier_failure() {
-        let sync = |op, code| OperationEntry {
-            state: OperationState {
-                op,
-                ended: true,
-                failure: Some(Failure::new(code, "test")),
-                ..OperationState::default()
-            },
+    fn sync(op: u64, failure: Option<Code>, range: std::ops::Range<u64>) -> OperationEntry {
+        let failure = failure.map(|code| Failure::new(code, "test"));
+        OperationEntry {
+            state: OperationState { op, ended: true, failure, ..OperationState::default() },
             residency: Residency::Sync.into(),
+            start: range.start,
+            end: Some(range.end),
             ..OperationEntry::default()
-        };
-        let last = last_syncs(vec![sync(1, Code::NoSpace), sync(2, Code::Cancelled)]);
-        let kept = last.values().flat_map(BTreeMap::values);
-        assert_eq!(kept.map(|entry| entry.state.op).collect::<Vec<_>>(), [1]);
+        }
+    }
+
+    fn kept(syncs: &[OperationEntry]) -> Vec<u64> {
+        last_syncs(syncs.to_vec()).into_values().flatten().map(|entry| entry.state.op).collect()
+    }
+
+    #[test]
+    fn only_a_sync_that_covers_a_failed_one_repeats_it() {
+        let failed = sync(1, Some(Code::NoSpace), 10..20);
+        assert_eq!(kept(&[failed.clone(), sync(2, Some(Code::Cancelled), 0..30)]), [1]);
+        assert_eq!(kept(&[failed.clone(), sync(2, None, 10..15)]), [1, 2]);
+        assert_eq!(kept(&[failed.clone(), sync(2, None, 15..30)]), [1, 2]);
+        assert_eq!(kept(&[failed, sync(2, None, 10..20)]), [2]);
     }
 }

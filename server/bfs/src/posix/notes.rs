@@ -8,7 +8,17 @@ use rustix::io::Errno;
 
 use super::Inner;
 use super::root::io_error;
-use crate::BfsError;
+use crate::{BfsError, PRIVATE_DIRECTORY};
+
+/// The largest note, an inventory, takes under 100 bytes for each unsynced file of a shard.
+const NOTE_BYTES_MAX: u64 = 1 << 30;
+
+fn foreign_note(name: &str) -> BfsError {
+    BfsError::Unavailable(format!(
+        "{PRIVATE_DIRECTORY}/{name} is not a regular file of at most 1 GiB, so no server has written \
+         it; remove it"
+    ))
+}
 
 impl Inner {
     pub(super) fn write_note(&self, name: &str, bytes: &[u8]) -> Result<(), BfsError> {
@@ -30,10 +40,16 @@ impl Inner {
     }
 
     pub(super) fn read_note(&self, name: &str) -> Result<Option<Vec<u8>>, BfsError> {
-        let mut file = match self.root().open_private(name, libc::O_RDONLY) {
+        // The open of a FIFO would wait for a writer.
+        let mut file = match self.root().open_private(name, libc::O_RDONLY | libc::O_NONBLOCK) {
             Err(BfsError::Errno(libc::ENOENT)) => return Ok(None),
+            Err(BfsError::Errno(libc::ELOOP | libc::ENXIO)) => return Err(foreign_note(name)),
             opened => File::from(opened?),
         };
+        let metadata = file.metadata().map_err(|error| io_error(&error))?;
+        if !metadata.is_file() || metadata.len() > NOTE_BYTES_MAX {
+            return Err(foreign_note(name));
+        }
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes).map_err(|error| io_error(&error))?;
         Ok(Some(bytes))

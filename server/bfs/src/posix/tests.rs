@@ -517,6 +517,22 @@ fn down_notice_survives_a_renewal_but_not_a_new_cluster() {
 }
 
 #[test]
+fn note_that_no_server_has_written_is_refused_by_name() {
+    let scratch = Scratch::new();
+    let bfs = scratch.bfs();
+    let private = scratch.bfs_path().join(crate::PRIVATE_DIRECTORY);
+    std::fs::create_dir(private.join("directory")).expect("mkdir");
+    rustix::fs::mkfifoat(rustix::fs::CWD, private.join("fifo"), 0o600.into()).expect("mkfifo");
+    symlink("directory", private.join("link")).expect("a link");
+    let huge = std::fs::File::create(private.join("huge")).expect("a file");
+    huge.set_len(1 << 40).expect("a sparse file");
+    for name in ["directory", "fifo", "link", "huge"] {
+        let error = real().block_on(bfs.read_note(name)).expect_err(name);
+        assert!(error.to_string().contains(&format!(".burstbay/{name} is not")), "{error}");
+    }
+}
+
+#[test]
 fn handle_is_stale_while_its_inode_number_is_reused() {
     use std::os::fd::AsFd;
     let scratch = Scratch::new();

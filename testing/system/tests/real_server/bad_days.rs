@@ -153,3 +153,13 @@ fn real_stopped_cluster_survives_the_loss_of_a_server() {
     let events = bbadm(&cluster, 0, "events");
     assert!(events.contains("stop all servers") && !events.contains("clean shutdown"), "{events}");
 }
+
+#[test]
+fn real_cluster_stop_fails_while_a_server_is_paused() {
+    let mut cluster = cluster_with_files();
+    cluster.pause(3);
+    cluster.wait_until_failed_over(3, 60);
+    let message = bbadm(&cluster, 1, "cluster stop --yes");
+    assert_eq!(message.matches("does not reply, and may still run").count(), 1, "{message}");
+    cluster.kill(3);
+}

@@ -2,6 +2,7 @@
 
 mod configuration;
 mod parts;
+mod pending;
 
 use std::fs::File;
 use std::io;
@@ -50,7 +51,9 @@ fn collect(arguments: &ReportArgs, connection: &ConnectionArgs) -> Result<(), Co
     let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
     let file = file.map_err(cannot_write)?;
     if !connection.json {
-        report::to_stderr("collecting, which can take half a minute if servers do not reply\n");
+        report::to_stderr(
+            "collecting, which can take a minute if servers or mounts do not reply\n",
+        );
     }
     let parts = parts::collect(arguments, connection);
     if let Err(error) = write_archive(file, &name, now_s.unsigned_abs(), &parts) {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bb_proto::bb_conf::{FILE_BYTES_MAX, decode_lossy};
 
+use super::pending::{Deadline, Pending};
 use super::{ReportArgs, configuration};
 use crate::connection::ConnectionArgs;
 
@@ -15,6 +16,10 @@ use crate::connection::ConnectionArgs;
 const LOG_BYTES_MAX: u64 = 16 << 20;
 /// How long each query waits for the cluster, unless `--timeout` is given.
 const TIMEOUT_SECONDS: u64 = 10;
+/// A query connects, and may then ask twice.
+const TIMEOUTS_PER_QUERY: u32 = 3;
+/// The time for the journal and the other local files.
+const LOCAL_TIME: Duration = Duration::from_secs(15);
 
 /// Marks the server's log message that quotes the fence command, which may print its arguments.
 const FENCE_OUTPUT: &[u8] = b"output of the fence command";
@@ -46,28 +51,27 @@ pub(super) struct Part {
     pub contents: Contents,
 }
 
-type Contents = Result<Vec<u8>, String>;
+pub(super) type Contents = Result<Vec<u8>, String>;
 
-impl Part {
-    fn new(name: &str, contents: Contents) -> Self {
-        Self { name: name.to_owned(), contents }
-    }
-}
-
-/// Collects all parts. The queries run side by side, because each may wait for its timeout.
+/// Collects all parts side by side. Any of them may hang on a server or a mount.
 pub(super) fn collect(arguments: &ReportArgs, connection: &ConnectionArgs) -> Vec<Part> {
-    let settings = client_settings(connection);
-    std::thread::scope(|scope| {
-        let queries = QUERIES.map(|(name, words)| (name, scope.spawn(|| query(connection, words))));
-        let mut parts = local_parts(arguments);
-        for (name, thread) in queries {
-            let contents = thread.join().unwrap_or_else(|_| Err("the query failed".to_owned()));
-            let contents = contents.map_err(|why| settings.clone().err().unwrap_or(why));
-            parts.push(Part::new(name, contents));
-        }
-        parts.push(Part::new("client-settings.txt", settings));
-        parts
-    })
+    let timeout = Duration::from_secs(connection.timeout.unwrap_or(TIMEOUT_SECONDS));
+    let deadline = Deadline::after(timeout.saturating_mul(TIMEOUTS_PER_QUERY) + LOCAL_TIME);
+    let queries = QUERIES.map(|(name, words)| {
+        let connection = connection.clone();
+        Pending::start(name, move || query(&connection, words))
+    });
+    let own_connection = connection.clone();
+    let settings = Pending::start("client-settings.txt", move || client_settings(&own_connection));
+    let mut parts = local_parts(arguments, deadline);
+    let settings = settings.finish(deadline);
+    for query in queries {
+        let mut part = query.finish(deadline);
+        part.contents = part.contents.map_err(|why| settings.contents.clone().err().unwrap_or(why));
+        parts.push(part);
+    }
+    parts.push(settings);
+    parts
 }
 
 /// The known settings. No other variable of the environment is copied.
@@ -78,32 +82,41 @@ fn client_settings(connection: &ConnectionArgs) -> Contents {
     }
 }
 
-fn local_parts(arguments: &ReportArgs) -> Vec<Part> {
-    let mut parts = vec![Part::new("versions.txt", Ok(versions().into()))];
-    let config = read_config(&arguments.config).map_err(about(&arguments.config));
-    let config = config.map(|text| configuration::harmless_part(&text));
-    if let Some(address) = config.as_deref().ok().and_then(configuration::metrics_address) {
-        parts.push(Part::new("metrics.txt", scrape(&address, &arguments.config)));
-    }
-    parts.push(Part::new("bb.conf", config.map(String::into_bytes)));
+fn local_parts(arguments: &ReportArgs, deadline: Deadline) -> Vec<Part> {
+    let mut pending = vec![Pending::start("versions.txt", || Ok(versions().into()))];
     for (name, selection) in JOURNALS {
-        let mut journal = Command::new("journalctl");
-        journal.args(["--quiet", "--no-pager", "--output=short-iso-precise"]);
-        let log = output_of(journal.args(selection.split(' ')));
-        parts.push(Part::new(name, log.map(|log| without_fence_output(&log))));
+        pending.push(Pending::start(name, || journal(selection)));
     }
-    for (number, path) in (1..).zip(&arguments.logs) {
+    for (number, path) in (1..).zip(arguments.logs.clone()) {
         let name = format!("logs/{number}-{}", path.file_name().unwrap_or_default().display());
-        let log = read_end(path).map_err(about(path));
-        parts.push(Part::new(&name, log.map(|log| without_fence_output(&log))));
+        pending.push(Pending::start(&name, move || {
+            read_end(&path).map(|log| without_fence_output(&log)).map_err(about(&path))
+        }));
     }
+    let path = arguments.config.clone();
+    let config = Pending::start("bb.conf", move || harmless_config(&path).map_err(about(&path)));
+    let config = config.finish(deadline);
+    let text = String::from_utf8_lossy(config.contents.as_deref().unwrap_or_default());
+    if let Some(address) = configuration::metrics_address(&text) {
+        let path = arguments.config.clone();
+        pending.push(Pending::start("metrics.txt", move || scrape(&address, &path)));
+    }
+    let mut parts: Vec<Part> = pending.into_iter().map(|part| part.finish(deadline)).collect();
+    parts.push(config);
     parts
 }
 
-fn read_config(path: &Path) -> io::Result<String> {
+fn journal(selection: &str) -> Contents {
+    let mut command = Command::new("journalctl");
+    command.args(["--quiet", "--no-pager", "--output=short-iso-precise"]);
+    output_of(command.args(selection.split(' '))).map(|log| without_fence_output(&log))
+}
+
+fn harmless_config(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     open_regular(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
-    decode_lossy(&bytes).map_err(io::Error::other)
+    let text = decode_lossy(&bytes).map_err(io::Error::other)?;
+    Ok(configuration::harmless_part(&text).into_bytes())
 }
 
 fn without_fence_output(log: &[u8]) -> Vec<u8> {
