@@ -20,7 +20,8 @@ const RSYNC_PROCESSES: usize = 3;
 /// Examines the commands of a mount's callers.
 #[derive(Default)]
 pub struct Copiers {
-    helpers: Helpers,
+    /// They also examine a caller's open files, which may be on a file system that hangs.
+    pub helpers: Helpers,
 }
 
 /// The mount whose caller is examined.

@@ -7,6 +7,7 @@
 
 use std::io::IoSlice;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use bb_client::{Client, Place};
 use bb_hosted::self_copy::{ADVICE, SelfCopies};
@@ -22,7 +23,7 @@ use crate::mount::{Mount, lock};
 use crate::mount_point::{MountPoint, device_of};
 use crate::nodes::{Name, Node};
 
-/// Number of the caller's descriptors that are examined, because each delays the worker.
+/// Number of the caller's descriptors that are examined, because each delays its call.
 const DESCRIPTORS_MAX: usize = 256;
 
 /// A descriptor of a file on the backing file system or on a second mount.
@@ -126,7 +127,7 @@ impl FileCall {
 /// Fails with `EIO` if the open file `id` has become empty because a thread is copying it onto its
 /// backing file. The copy would otherwise find no data, and report success.
 pub(super) async fn refuse_size_of_self_copy(
-    mount: &Mount,
+    mount: &Arc<Mount>,
     client: &Client,
     pid: u32,
     id: u64,
@@ -143,7 +144,12 @@ pub(super) async fn refuse_size_of_self_copy(
 }
 
 /// Fails with `EIO` if a thread has emptied the backing file of the node `id`, and is writing it.
-async fn check_not_emptied(mount: &Mount, client: &Client, pid: u32, id: u64) -> Result<(), Errno> {
+async fn check_not_emptied(
+    mount: &Arc<Mount>,
+    client: &Client,
+    pid: u32,
+    id: u64,
+) -> Result<(), Errno> {
     let opens = backing_opens(mount, client, pid, id).await;
     let emptied = opens.iter().find(|open| open.is_write_only && open.size == 0);
     let Some(target) = emptied else { return Ok(()) };
@@ -164,17 +170,23 @@ fn backing_root(mount: &Mount, client: &Client) -> Option<String> {
 }
 
 /// A thread's descriptors of the backing file of the node `id`, unless that node is empty.
-async fn backing_opens(mount: &Mount, client: &Client, pid: u32, id: u64) -> Vec<BackingOpen> {
+async fn backing_opens(mount: &Arc<Mount>, client: &Client, pid: u32, id: u64) -> Vec<BackingOpen> {
     let found = lock(&mount.nodes).get(id).map(|node| (node.attributes, node.handle.clone()));
     let Some((node, handle)) = found.filter(|(file, _)| file.size > 0) else { return Vec::new() };
     let root = backing_root(mount, client);
-    let mut opens = opens_of(mount, root.as_deref(), pid, &node);
+    let helpers = &mount.copiers.helpers;
+    let find = |file: Attributes| {
+        let mount = mount.clone();
+        let root = root.clone();
+        helpers.run(move || Ok(opens_of(&mount, root.as_deref(), pid, &file)))
+    };
+    let mut opens = find(node).await.unwrap_or_default();
     // The backing file of a file in a write-back tree has another inode number.
-    if let Some((handle, root)) = handle.zip(root).filter(|_| may_be_in_tree(node.inode))
-        && has_file_below(pid, &root)
+    if let Some((handle, root)) = handle.zip(root.clone()).filter(|_| may_be_in_tree(node.inode))
+        && helpers.run(move || Ok(has_file_below(pid, &root))).await.unwrap_or(false)
         && let Ok(Some(backing)) = client.backing_in_tree(Place::Handle(&handle)).await
     {
-        opens.extend(opens_of(mount, Some(&root), pid, &backing));
+        opens.extend(find(backing).await.unwrap_or_default());
     }
     opens
 }

@@ -156,3 +156,23 @@ concurrent_removal() {
         test ! -e "$M/$name/$round"
     done
 }
+
+# This host's mount of the backing file system hangs while a file in a write-back tree is overwritten.
+hung_backing_mount() {
+    mkdir -p host site/bfs "$M" "$B/tree"
+    bindfs -f -o entry_timeout=0,attr_timeout=0 site host &
+    local bindfs=$! number
+    await mountpoint -q host
+    IM_CLIENT_BFS_PATH=$SITE/host/bfs bbfs -o log_file="$SITE/mount.log" "$M"
+    bbctl tree write-back bb:/tree
+    for number in {1..8}; do echo data | tee "$M/$number" >"$M/tree/$number"; done
+    kill -STOP $bindfs
+    local writers=()
+    for number in {1..8}; do
+        echo new >"$M/tree/$number" &
+        writers+=($!)
+    done
+    for _ in {1..50}; do same "$(timeout -k 1 30 cat "$M"/? | uniq)" data; done
+    kill -CONT $bindfs
+    wait "${writers[@]}"
+}

@@ -17,6 +17,11 @@ fn real_copies_of_a_file_onto_itself_are_refused() {
 }
 
 #[test]
+fn real_check_for_a_self_copy_delays_no_other_call() {
+    run(1, "hung_backing_mount");
+}
+
+#[test]
 fn real_owner_recovers_the_data_that_a_mistake_has_taken() {
     run(1, "mount_buffer; each_way tar_pipe; alice direct_mistakes; other_users");
 }
