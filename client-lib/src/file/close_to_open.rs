@@ -44,13 +44,14 @@ impl File {
         if self.flags() & libc::O_ACCMODE == libc::O_RDONLY {
             return Ok(());
         }
-        let Some(Self { inode, .. }) = self.saved().await? else { return Ok(()) };
-        let sent = pin!(self.client.inner.write_back(inode, !inode.name_is_durable.get()));
-        if !inode.has_unsent_writes() {
-            return sent.await;
-        }
-        // On the mount, an application's close waits here.
-        self.client.meter.time(Timed::Flush, sent).await
+        let Some(Self { inode, opened, .. }) = self.saved().await? else { return Ok(()) };
+        let sending = pin!(self.client.inner.write_back(inode, !inode.name_is_durable.get()));
+        let sent = match inode.has_unsent_writes() {
+            // On the mount, an application's close waits here.
+            true => self.client.meter.time(Timed::Flush, sending).await,
+            false => sending.await,
+        };
+        opened.check().and(sent)
     }
 
     /// Makes the next read fetch the size and the fragment map again, so that it sees the data that

@@ -79,7 +79,7 @@ impl File {
         }
         let inner = &self.client.inner;
         let inode = &self.inode;
-        inner.flush(inode).await?;
+        self.flush().await?;
         let raise = end.min(inode.unacked_end.get());
         let extends = raise > inode.size_acknowledged.get() && !Mutant::SkipStrictSize.is_active();
         // ROMIO omits the fsync after non-blocking writes, so the name must be durable already.

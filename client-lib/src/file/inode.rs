@@ -72,8 +72,8 @@ pub(crate) struct Inode {
     pub groups: RefCell<Vec<Rc<SealedGroup>>>,
     /// Notified when a group is resolved or fails.
     pub progress: Notify,
-    /// The first error of an asynchronous write, reported until the last close.
-    pub error: RefCell<Option<Error>>,
+    /// The first error of an asynchronous write since the latest open. Every open has an error then.
+    pub error: RefCell<Option<Rc<Error>>>,
     pub maps: RefCell<MapCache>,
     pub joint_reads: RefCell<Option<Box<crate::read::joint::JointReads>>>,
     /// Serializes this client's appends.
@@ -91,6 +91,15 @@ pub(crate) struct InodeOpen {
     pub flags: i32,
     /// The credentials of the open. A reopen in a new session uses them too.
     pub credentials: Rc<Credentials>,
+    /// The first error of an asynchronous write to the file since this open was made.
+    error: OnceCell<Rc<Error>>,
+}
+
+impl InodeOpen {
+    /// Fails if a write to the file was lost during the life of this open.
+    pub fn check(&self) -> Result<()> {
+        self.error.get().map_or(Ok(()), |error| Err(Error::clone(error)))
+    }
 }
 
 /// A parity group that is being filled.
@@ -246,7 +255,8 @@ impl Inode {
         })
     }
 
-    /// Adds an open and applies the state in the server's reply.
+    /// Adds an open and applies the state in the server's reply. An earlier error stays with the opens
+    /// that existed.
     pub fn add_open(
         &self,
         handle: &FileHandle,
@@ -262,7 +272,12 @@ impl Inode {
             closing: Cell::new(false),
             flags,
             credentials: credentials.clone(),
+            error: OnceCell::new(),
         });
+        if self.error.take().is_some() {
+            // The size is reported again from now on, and must not cover the lost data.
+            self.discount_lost_writes();
+        }
         self.apply_handle(&capability, handle, sent_at, now);
         self.opens.borrow_mut().push(opened.clone());
         opened
@@ -435,15 +450,15 @@ impl Inode {
         RegionIndex(u32::try_from(offset >> self.region_log2).unwrap_or(u32::MAX))
     }
 
-    /// Error of an asynchronous write, if there was one.
+    /// Fails if an asynchronous write has failed since the latest open.
     pub fn check(&self) -> Result<()> {
         match &*self.error.borrow() {
-            Some(error) => Err(error.clone()),
+            Some(error) => Err(Error::clone(error)),
             None => Ok(()),
         }
     }
 
-    /// Records a write-back error, unless there is one already.
+    /// Records a write-back error for each open that has none yet.
     pub fn fail(&self, error: Error) {
         if self.error.borrow().is_some() {
             return;
@@ -452,7 +467,11 @@ impl Inode {
             Some(label) if self.path.borrow().is_empty() => label.escape_ascii().to_string(),
             _ => self.path.borrow().escape_ascii().to_string(),
         };
-        tracing::warn!(fid = %self.fid, %path, %error, "write-back failed; fsync and close will fail");
+        tracing::warn!(fid = %self.fid, %path, %error, "write-back failed; write, fsync and close will fail");
+        let error = Rc::new(error);
+        for open in self.opens.borrow().iter() {
+            open.error.get_or_init(|| error.clone());
+        }
         self.error.replace(Some(error));
     }
 

@@ -10,6 +10,7 @@ pub(crate) mod filled;
 pub(crate) mod holes;
 pub(crate) mod inode;
 pub(crate) mod ranges;
+mod truncate;
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
@@ -21,8 +22,8 @@ use std::task::Poll;
 use bb_proto::accounting::Call;
 use bb_proto::activity::Timed;
 use bb_proto::meta::{
-    self, Attributes, ContentsState, FileHandle, FileSize, FileStat, FileState, FileTruncate,
-    NamespaceOp, NamespaceReply, OpOpen,
+    self, Attributes, ContentsState, FileHandle, FileSize, FileStat, FileState, NamespaceOp,
+    NamespaceReply, OpOpen,
 };
 use bb_proto::{Code, Kind, Rights};
 use bb_runtime::Instant;
@@ -203,7 +204,7 @@ impl Client {
         if flags & libc::O_TRUNC != 0 && was_dirty {
             // The server truncated the data that it had. This client's earlier writes must be
             // discarded too.
-            file.truncate_unchecked(0).await?;
+            Box::pin(file.truncate_unchecked(0, std::future::ready(()))).await?;
         }
         Ok(file)
     }
@@ -425,8 +426,8 @@ impl File {
     /// An append of up to 1 MiB is atomic. A larger one is a series of such appends.
     ///
     /// # Errors
-    /// [`Error`], with `EFBIG` if no byte is below the maximum file size. Write-back errors are
-    /// reported by fsync and close.
+    /// [`Error`], with `EFBIG` if no byte is below the maximum file size. After a write-back
+    /// error, each write, fsync and close of the opens that existed fails with it.
     pub async fn pwrite(&self, data: &[u8], offset: u64) -> Result<usize> {
         let (datas, meter) = ([data], &self.client.meter);
         meter.time_transfer(Timed::Write, pin!(self.writev_at(&datas, offset, meter))).await
@@ -527,6 +528,7 @@ impl File {
         if let Some(local) = &self.local {
             return Box::pin(self.write_locally(local, datas, offset, meter)).await;
         }
+        self.opened.check()?;
         self.writing.set(self.writing.get() + 1);
         let _writing = WriteGuard(self);
         if self.opened.is_deferred() {
@@ -601,9 +603,15 @@ impl File {
         self.client.meter.time(Timed::Flush, pin!(file.make_durable())).await
     }
 
+    /// Commits the file's buffered writes. Fails if a write was lost during the life of this open.
+    async fn flush(&self) -> Result<()> {
+        let flushed = self.inner().flush(&self.inode).await;
+        self.opened.check().and(flushed)
+    }
+
     async fn make_durable(&self) -> Result<()> {
         let inner = self.inner();
-        inner.flush(&self.inode).await?;
+        self.flush().await?;
         self.discard_cached_state();
         let inode = &self.inode;
         let raise = inode.unacked_end.get();
@@ -650,61 +658,6 @@ impl File {
         }
     }
 
-    /// Truncates or extends to `size` bytes.
-    ///
-    /// # Errors
-    /// [`Error`], with `EFBIG` beyond the maximum file size.
-    pub async fn truncate(&self, size: u64) -> Result<()> {
-        if self.local.is_some() && self.check_access(Rights::WRITE).is_ok() {
-            return Box::pin(self.on_server().await?.truncate(size)).await;
-        }
-        self.client.meter.count(Call::Truncate);
-        self.check_access(Rights::WRITE)?;
-        checked(size, 0)?;
-        if self.opened.is_deferred() && size > 0 {
-            self.inode.writable_len(size - 1, 1)?;
-        }
-        if self.inner().has_rules() {
-            Box::pin(self.admit(&self.client.meter, 0)).await?;
-        }
-        self.begin_write().await?;
-        self.truncate_unchecked(size).await
-    }
-
-    async fn truncate_unchecked(&self, size: u64) -> Result<()> {
-        let inner = self.inner();
-        // The primary would recall the other writers too, but could not tell that they are
-        // suspended with this one.
-        self.check_writers(meta::WHOLE_FILE).await?;
-        // This client's earlier writes must be ordered before the truncate.
-        inner.flush(&self.inode).await?;
-        loop {
-            let number = inner.session.next_sequence();
-            let capability = self.inode.write_capability.get();
-            let body = meta::encode(&FileTruncate {
-                capability: (&capability).into(),
-                size,
-                session: number.id.0,
-                sequence: number.sequence,
-            });
-            let request = Request::new(Kind::FileTruncate, body);
-            let sent_at = inner.rt().now();
-            match inner.rpc.call(inner.record_partition(self.inode.fid), &request).await {
-                Ok(reply) => {
-                    // This may not be the latest state: the reply to a later truncate may have
-                    // arrived first.
-                    let state: FileState = meta::decode(&reply.body)?;
-                    self.inode.apply_state(&state, sent_at, inner.rt().now());
-                    self.inode.maps.borrow_mut().invalidate();
-                    return Ok(());
-                }
-                Err(error)
-                    if inner.renew_capability(&error, &self.inode, capability.session).await => {}
-                Err(error) => return Err(error),
-            }
-        }
-    }
-
     /// Writes back buffered data, sends the size and mtime, and closes the file.
     ///
     /// # Errors
@@ -729,7 +682,7 @@ impl File {
         }
         loop {
             let progress = self.inode.progress.notified();
-            if self.writing.get() == 0 || self.inode.check().is_err() {
+            if self.writing.get() == 0 || self.opened.check().is_err() {
                 break;
             }
             progress.await;
@@ -784,7 +737,7 @@ async fn end_open(inner: Rc<Inner>, inode: Rc<Inode>, opened: Rc<InodeOpen>) -> 
     let closing = Closing::begin(&inode, &opened);
     let closed = close_writer(&inner, &inode, &opened, &closing).await;
     closing.finish(&inner, &inode, closed.is_ok());
-    closed
+    opened.check().and(closed)
 }
 
 /// Writes the file back, and closes an open that may have written.

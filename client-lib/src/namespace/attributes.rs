@@ -86,13 +86,32 @@ impl Client {
         }
     }
 
-    /// Truncates or extends a file. Unlike [`Self::truncate`], this flushes no other file.
+    /// Truncates or extends a file.
     ///
     /// # Errors
     /// [`Error`].
     pub async fn truncate_at(&self, place: Place<'_>, size: u64) -> Result<()> {
-        let (file, _) = self.open_at(place, libc::O_WRONLY, 0).await?;
-        let truncated = file.truncate(size).await;
+        self.truncate_at_after(place, size, std::future::ready(())).await
+    }
+
+    /// Like [`Self::truncate_at`], with the `queued_writes` of [`File::truncate_after`](crate::File).
+    ///
+    /// # Errors
+    /// [`Error`].
+    #[doc(hidden)]
+    pub async fn truncate_at_after(
+        &self,
+        place: Place<'_>,
+        size: u64,
+        queued_writes: impl Future<Output = ()>,
+    ) -> Result<()> {
+        let (file, _) = match self.open_at(place, libc::O_WRONLY, 0).await {
+            Err(error) if matches!(error.errno(), libc::EOPNOTSUPP | libc::ENXIO) => {
+                return Err(Error::errno_of(libc::EINVAL, "not a regular file"));
+            }
+            opened => opened?,
+        };
+        let truncated = file.truncate_after(size, queued_writes).await;
         truncated.and(file.close().await)
     }
 

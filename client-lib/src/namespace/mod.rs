@@ -17,11 +17,12 @@ use std::rc::Rc;
 use bb_proto::activity::Timed;
 use bb_proto::meta::{
     self, Attributes, DirEntry, Namespace, NamespaceOp, NamespaceReply, OpChown, OpMode, OpPath,
-    OpReaddir, OpRename, OpTimes, OpTruncate, Space,
+    OpReaddir, OpRename, OpTimes, Space,
 };
 use bb_proto::qos::Stamp;
 use bb_proto::{Capability, Fid, Kind};
 
+use self::place::Place;
 use crate::client::{Client, Inner};
 use crate::connection::rpc::Request;
 use crate::error::{Error, Result};
@@ -95,7 +96,7 @@ impl Client {
     /// # Errors
     /// [`Error`].
     pub async fn stat(&self, path: &[u8]) -> Result<Attributes> {
-        Ok(self.stat_op(path_op(path)?).await?.0)
+        self.stat_op(path_op(path)?).await
     }
 
     /// Like [`Self::stat`], but does not follow a final symbolic link.
@@ -103,7 +104,7 @@ impl Client {
     /// # Errors
     /// [`Error`].
     pub async fn lstat(&self, path: &[u8]) -> Result<Attributes> {
-        Ok(self.stat_op(OpPath { path: validate_path(path)?, no_follow: true }).await?.0)
+        self.stat_op(OpPath { path: validate_path(path)?, no_follow: true }).await
     }
 
     /// The file's ctime on the backing file system, in nanoseconds since 1970. Unlike that of
@@ -137,10 +138,9 @@ impl Client {
         self.meter.time(Timed::Metadata, std::pin::pin!(request)).await
     }
 
-    /// Returns the attributes, and this client's inode for the file if it has one. The match is by
-    /// file id, because the inode number of a removed file may be reused while this client still
-    /// has its state.
-    async fn stat_op(&self, op: OpPath) -> Result<(Attributes, Option<Rc<Inode>>)> {
+    /// Returns the attributes with this client's writes. The match is by file id, because the inode
+    /// number of a removed file may be reused while this client still has its state.
+    async fn stat_op(&self, op: OpPath) -> Result<Attributes> {
         let (sent_at, fid, mut attributes) = loop {
             let sent_at = self.inner.rt().now();
             let in_flight = self.inner.evicted_inodes.begin_request();
@@ -155,7 +155,7 @@ impl Client {
         if let Some(inode) = &inode {
             inode.add_local_writes(&mut attributes, sent_at);
         }
-        Ok((attributes, inode))
+        Ok(attributes)
     }
 
     /// Creates a directory.
@@ -289,16 +289,7 @@ impl Client {
     /// # Errors
     /// [`Error`].
     pub async fn truncate(&self, path: &[u8], size: u64) -> Result<()> {
-        let path = validate_path(path)?;
-        // Only the server can resolve the path, so it may name any dirty file.
-        self.inner.flush_all().await?;
-        self.namespace_op(NamespaceOp::Truncate(OpTruncate { path: path.clone(), size })).await?;
-        if let (_, Some(inode)) = self.stat_op(OpPath { path, no_follow: false }).await? {
-            // Pick up the new truncate epoch and size.
-            inode.maps.borrow_mut().invalidate();
-            self.inner.query_size(&inode).await?;
-        }
-        Ok(())
+        Box::pin(self.truncate_at(Place::Path(&validate_path(path)?), size)).await
     }
 
     async fn flush_path(&self, path: &[u8]) -> Result<()> {

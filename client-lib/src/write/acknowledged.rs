@@ -16,7 +16,7 @@ impl File {
             && !file.is_strict()
             && !file.opened.is_deferred()
             && file.may_queue_writes()
-            && file.inode.check().is_ok();
+            && file.opened.check().is_ok();
         if may_write { file.inode.size_max.get() } else { 0 }
     }
 
@@ -33,8 +33,8 @@ impl File {
         wanted: usize,
         write: impl Future<Output = Result<usize>>,
     ) {
-        // Each write of a queue would otherwise wait for the whole command timeout.
-        if matches!(self.current().inode.check(), Err(Error::TooFewDevices)) {
+        // The write would fail with this open's error, which must not reach later opens.
+        if self.current().opened.check().is_err() {
             return;
         }
         match write.await {

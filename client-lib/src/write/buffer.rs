@@ -34,10 +34,10 @@ impl Inner {
     pub async fn write(self: &Rc<Self>, inode: &Rc<Inode>, offset: u64, data: &[u8]) -> Result<()> {
         let mut done = 0;
         while done < data.len() {
-            if matches!(*inode.error.borrow(), Some(Error::NoSpace)) {
+            if let Err(error) = inode.check() {
                 // Release the empty group's memory for other files.
                 inode.open_group.borrow_mut().take_if(|group| group.packer.is_empty());
-                return Err(Error::NoSpace);
+                return Err(error);
             }
             let at = offset + done as u64;
             let full = {

@@ -193,7 +193,7 @@ impl Inner {
             if let Some(contents) = &mut *group.contents.borrow_mut() {
                 truncate(&mut contents.fragments, size);
             }
-            inode.discount_truncated_writes();
+            inode.discount_lost_writes();
         }
         Ok(())
     }
@@ -204,12 +204,12 @@ impl Inode {
     /// data no longer counts towards the size.
     pub fn group_resolved(&self, group: &SealedGroup) {
         if group.order.precedes(self.epoch.get()).is_some() {
-            self.discount_truncated_writes();
+            self.discount_lost_writes();
         }
     }
 
     /// Lowers the size that is still to be sent to the end of the writes that survive.
-    fn discount_truncated_writes(&self) {
+    pub fn discount_lost_writes(&self) {
         let (epoch, end) = self.committed_end.get();
         let committed = if epoch == self.epoch.get() { end } else { 0 };
         let reached = self.unacked_end.get().min(committed.max(self.dirty_end()));

@@ -459,6 +459,10 @@ kinds! {
     DirectoryLease = 202: 21, Partition, Primary, Server, Leases, None;
     /// Stops the leases on a directory during a change. Target: as above.
     DirectoryHold = 203: 21, Partition, Primary, Server, Leases, None;
+
+    /// Frees the space of a truncate that waits for earlier writes. Target: partition of (file,
+    /// region 0).
+    FileTruncateAhead = 204: 22, Partition, Examined, Any, Files, None;
 }
 
 #[cfg(test)]

@@ -284,7 +284,9 @@ impl FileService {
         let Capability { fid, rights, .. } = match request.header.kind {
             Kind::Commit => Commit::decode(body).ok()?.capability,
             Kind::FileSize | Kind::FileClose => (&decode::<FileSize>(body).ok()?.capability).into(),
-            Kind::FileTruncate => (&decode::<FileTruncate>(body).ok()?.capability).into(),
+            Kind::FileTruncate | Kind::FileTruncateAhead => {
+                (&decode::<FileTruncate>(body).ok()?.capability).into()
+            }
             _ => return None,
         };
         // After a failover, most writers are unknown. Their data must not wait for recalls.

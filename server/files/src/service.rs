@@ -219,6 +219,9 @@ impl FileService {
                     let message: FileTruncate = decode(body)?;
                     encode(&self.truncate(&partition, peer, &message).await?)
                 }
+                Kind::FileTruncateAhead => {
+                    encode(&Box::pin(self.truncate_ahead(&partition, peer, &decode(body)?)).await?)
+                }
                 Kind::FileDrop => {
                     let message: FileDrop = decode(body)?;
                     self.handle_last_unlink(&partition, &message).await?;

@@ -29,8 +29,47 @@ impl FileService {
     ) -> Result<FileState, Failure> {
         let capability = Capability::from(&request.capability);
         check_capability(&self.ctx.shared, &capability, Rights::WRITE, peer)?;
+        match self.exclude_holders(partition, capability.fid, SessionId(request.session)).await {
+            Ok(_exclusion) => {
+                self.apply_truncate(partition, request, ClientSequence(request.sequence)).await
+            }
+            Err(busy) => {
+                Box::pin(self.truncate_ahead(partition, peer, request)).await?;
+                Err(busy)
+            }
+        }
+    }
+
+    /// Applies a truncate to the committed data while the request still waits for earlier writes,
+    /// because those may need the space. The request itself then removes them too.
+    pub(super) async fn truncate_ahead(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        peer: &Peer,
+        request: &FileTruncate,
+    ) -> Result<FileState, Failure> {
+        let capability = Capability::from(&request.capability);
+        check_capability(&self.ctx.shared, &capability, Rights::WRITE, peer)?;
         let fid = capability.fid;
-        let _exclusion = self.exclude_holders(partition, fid, SessionId(request.session)).await?;
+        let record = self.record(partition, fid).ok_or_else(stale)?;
+        // Space does not help a stopped holder, and the caller may give up before it continues.
+        if self.may_have_silent_holder(partition, fid) {
+            return Ok(self.state(fid, &record));
+        }
+        // No session reaches these numbers, so the request is not mistaken for a retry.
+        self.apply_truncate(partition, request, ClientSequence(u64::MAX - record.epoch.0)).await
+    }
+
+    /// Logs a truncate under the number `logged_as` and completes it, unless the record shows that
+    /// the request has been applied. The caller has checked the capability.
+    async fn apply_truncate(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        request: &FileTruncate,
+        logged_as: ClientSequence,
+    ) -> Result<FileState, Failure> {
+        let capability = Capability::from(&request.capability);
+        let fid = capability.fid;
         let _lock = self.locks.lock(fid).await;
         if request.size > 0 {
             self.check_quarantine(partition, fid)?;
@@ -56,7 +95,7 @@ impl FileService {
             let begin = FileChange::TruncateBegin {
                 size: request.size,
                 session,
-                sequence,
+                sequence: logged_as,
                 process: self.ctx.process(),
             };
             let begun = self.change(partition, fid, begin).await?;

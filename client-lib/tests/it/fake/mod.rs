@@ -894,9 +894,6 @@ fn operation(
             reply.entries = names.take(3).map(entry).collect();
             reply.last = reply.entries.len() < 3;
         }
-        NamespaceOp::Truncate(truncate) => {
-            truncate_file(state.files.get_mut(&truncate.path).ok_or_else(missing)?, truncate.size);
-        }
         NamespaceOp::Statvfs(_) => reply.space = Some(meta::Space::default()),
         _ => {}
     }

@@ -80,7 +80,7 @@ impl Call {
         attributes.uid = host_id(attributes.uid, &self.mount.callers.users)?;
         attributes.gid = host_id(attributes.gid, &self.mount.callers.groups)?;
         self.close_unused().await;
-        self.worker.turns.wait(id).await;
+        let queued_writes = self.worker.turns.wait(id);
         lock(&self.mount.nodes).note_change(id);
         if let Some(size) = size {
             // An open with `O_TRUNC` passes no handle.
@@ -91,13 +91,17 @@ impl Call {
             match open.filter(|open| open.is_writable()) {
                 Some(open) => {
                     open.begin_change(Some(self.caller.credentials.uid)).await.map_err(errno)?;
-                    open.file.truncate(size).await
+                    open.file.truncate_after(size, queued_writes).await
                 }
-                None => self.client.truncate_at(self.target.place(), size).await,
+                None => {
+                    self.client.truncate_at_after(self.target.place(), size, queued_writes).await
+                }
             }
             .map_err(errno)?;
             // The truncate has set the mtime, which the caller may not be permitted to do directly.
             attributes.mtime.take_if(|time| *time == SetTime::Now);
+        } else {
+            queued_writes.await;
         }
         let described = if attributes == AttributeChanges::default() {
             self.clone().get_attributes(id).await

@@ -19,6 +19,8 @@ const WAIT_MAX: Duration = Duration::from_secs(5);
 /// The longest wait of a read-only open. A holder may be waiting for the space that the opener is
 /// about to free.
 const READER_WAIT_MAX: Duration = Duration::from_secs(2);
+/// A running holder renews its claims twice within this time.
+const RENEWAL_GAP_MAX: Duration = Duration::from_millis(1_750);
 const POLL_MIN: Duration = Duration::from_millis(1);
 const POLL_MAX: Duration = Duration::from_millis(100);
 
@@ -64,6 +66,15 @@ impl FileService {
             self.await_holders(WAIT_MAX, is_clear).await?;
         }
         Ok(exclusion)
+    }
+
+    /// True if a holder of the file has missed its renewal, or may have yet to reclaim.
+    pub(crate) fn may_have_silent_holder(&self, partition: &Partition, fid: Fid) -> bool {
+        let now = self.ctx.rt.now();
+        let table = self.claims.borrow();
+        let is_silent = |holder: &Holder| now.since(holder.seen_at) >= RENEWAL_GAP_MAX;
+        table.is_in_grace(partition.id(), fid, now)
+            || table.get(fid).is_some_and(|file| file.holders.values().any(is_silent))
     }
 
     /// Makes a file's holders strict, if an open with these rights writes without claims. Returns

@@ -98,6 +98,9 @@ pub(super) fn stop_a_writer(seed: u64) -> Outcome {
         stopped.tap.is_muted.set(false);
         let synced = stale.fsync().await.map_err(|error| error.errno());
         ensure(synced == Err(libc::EIO), || format!("the loss is not reported: {synced:?}"))?;
+        // The size of such a write would stay unreported until the close.
+        let written = stale.pwrite(b"late", 3 * REGION_BYTES).await.map_err(|error| error.errno());
+        ensure(written == Err(libc::EIO), || format!("a later write returned {written:?}"))?;
         expect(&stale, REGION_BYTES, b"freshfree").await?;
         let closed = stale.close().await.map_err(|error| error.errno());
         ensure(closed == Err(libc::EIO), || format!("the loss is not reported: {closed:?}"))?;
