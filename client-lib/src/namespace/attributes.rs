@@ -105,7 +105,12 @@ impl Client {
         size: u64,
         queued_writes: impl Future<Output = ()>,
     ) -> Result<()> {
-        let (file, _) = match self.open_at(place, libc::O_WRONLY, 0).await {
+        let opened = match place {
+            // The reply to this open is smaller, because it has no entry.
+            Place::Path(path) => self.open(path, libc::O_WRONLY, 0).await,
+            _ => self.open_at(place, libc::O_WRONLY, 0).await.map(|(file, _)| file),
+        };
+        let file = match opened {
             Err(error) if matches!(error.errno(), libc::EOPNOTSUPP | libc::ENXIO) => {
                 return Err(Error::errno_of(libc::EINVAL, "not a regular file"));
             }

@@ -124,28 +124,30 @@ fn files_with_in_doubt_commits_release_their_memory() {
             ..ClientOptions::default()
         };
         let client = client_with(&rt, &fake, &pool, options).await;
+        // An open refuses writes after an error, so each write gets an open of its own.
+        let silent = [b"/silent0", b"/silent1"];
         let mut files = Vec::new();
-        for n in 0..2 {
-            let path = format!("/silent{n}");
-            files.push(client.open(path.as_bytes(), RDWR_CREATE, 0o644).await.expect("opens"));
-        }
         fake.on_request(|request| match request.kind {
             Kind::Commit | Kind::CancelCommit => Fate::Lost,
             _ => Fate::Served,
         });
         for at in 0..6 {
-            for file in &files {
+            for path in silent {
+                let file = client.open(path, RDWR_CREATE, 0o644).await.expect("opens");
                 file.pwrite(&[1; 1_000], at << 20).await.expect("is buffered");
                 let error = file.fsync().await.expect_err("no reply");
                 assert_eq!(error.errno(), libc::ETIMEDOUT);
+                files.push(file);
             }
         }
         fake.on_request(|request| match request.kind {
             Kind::CancelCommit => Fate::Lost,
             _ => Fate::Served,
         });
-        for file in &files {
+        for path in silent {
+            let file = client.open(path, RDWR_CREATE, 0o644).await.expect("opens");
             file.pwrite(&[2; 900_000], 8 << 20).await.expect("is buffered");
+            files.push(file);
         }
         let third = client.open(b"/third", RDWR_CREATE, 0o644).await.expect("opens");
         let write = third.pwrite(&[3; 300_000], 0);

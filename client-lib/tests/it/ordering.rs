@@ -114,17 +114,21 @@ fn retried_commit_does_not_acknowledge_size_after_truncate() {
 fn calls_blocked_by_an_in_doubt_commit_time_out() {
     run(5, |rt, fake| async move {
         let client = fake.client(quick()).await;
-        let file = open(&client, RDWR_CREATE).await;
         fake.on_request(|request| match request.kind {
             Kind::Commit | Kind::CancelCommit => Fate::Lost,
             _ => Fate::Served,
         });
+        // An open refuses writes after an error, so each write gets an open of its own.
+        let mut failed = Vec::new();
         for _ in 0..2 {
+            let file = open(&client, RDWR_CREATE).await;
             file.pwrite(&[1; 1_000], 0).await.expect("is buffered");
             let flushed = rt.timeout(Duration::from_secs(150), file.fsync()).await;
             let error = flushed.expect("does not hang").expect_err("nothing is durable");
             assert_eq!(error.errno(), libc::ETIMEDOUT);
+            failed.push(file);
         }
+        let file = open(&client, RDWR_CREATE).await;
         file.pwrite(&[1; 1_000], 0).await.expect("is buffered");
         let closed = rt.timeout(Duration::from_secs(150), file.close()).await;
         closed.expect("does not hang").expect_err("nothing is durable");
