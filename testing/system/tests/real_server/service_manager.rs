@@ -32,10 +32,10 @@ fn server_notifies_extends_its_timeout_reloads_and_logs_priorities() {
     cluster.wait("three voters", 60, |status| status["raft"]["spare_voters"] == 1);
     (0..3).for_each(|index| cluster.kill(index));
 
-    // A setting that differs from the cluster's gives a warning at the start.
+    // A fence command that cannot run gives a warning at the start.
     let config = cluster.servers[0].config();
     let formatted = std::fs::read_to_string(&config).expect("reads");
-    let original = formatted.replace("[cluster]\n", "[cluster]\nregion = \"64MiB\"\n");
+    let original = formatted + "[fence]\ncommand = [\"/missing/fence\", \"{host}\"]\n";
     std::fs::write(&config, &original).expect("writes");
 
     let directory = tempfile::tempdir().expect("a directory");
@@ -75,7 +75,8 @@ fn server_notifies_extends_its_timeout_reloads_and_logs_priorities() {
     reload("loud", "<3>bb_server::daemon::signals: the log level stays unchanged");
     reload("info,bb_server::node=debug", "<7>bb_server::node");
     let has_priority = |line: &str| ["<3>", "<4>", "<6>", "<7>"].contains(&&line[..3]);
-    assert!(log().lines().all(has_priority) && log().contains("<4>"), "{}", log());
+    assert!(log().lines().all(has_priority), "{}", log());
+    assert!(log().contains("<4>bb_server::daemon::fence_command"), "{}", log());
 
     kill_process(pid, Signal::TERM).expect("signals");
     receive_until(&socket, "STOPPING=1");
