@@ -61,8 +61,9 @@ SEMVER_CHECKS=0.51.0
 INFERNO=0.12.8
 PJDFSTEST=0.2.2
 FSX=0.3.2
-BIOME=2.6.11
-TYPESCRIPT=5.9.3
+NODE=26
+BIOME=2.6.13
+TYPESCRIPT=7.1.2
 
 say() { printf '%s\n' "x: $*" >&2; }
 die() { say "$@"; exit 1; }
@@ -254,6 +255,15 @@ check_mpich() {
     done
 }
 
+# The linters of the web pages run on Node.js. Any later version serves too.
+check_node() {
+    found=$(node --version 2>/dev/null) || found=
+    printf '%s\n' "$NODE" "${found#v}" | sort -V -C && return 0
+    use_tool nodejs "$NODE" node && return 0
+    say "installing Node.js $NODE from conda-forge"
+    cargo xtask download "nodejs=$NODE" "$prefix" >&2 || die "Node.js $NODE or later is required"
+}
+
 check_script_tools() {
     use_tool biome-typescript "$BIOME-$TYPESCRIPT" tsc && return 0
     say "installing biome $BIOME and TypeScript $TYPESCRIPT"
@@ -288,10 +298,7 @@ needs_of_step() {
         shell) need "git shellcheck" ;;
         # The hooks run under the Lua of Debian's Slurm.
         lua) need "lua-check lua5.1" ;;
-        monitoring)
-            command -v npm >/dev/null 2>&1 || need npm
-            need "" "promtool script_tools"
-            ;;
+        monitoring) need "$CONDA_PACKAGES" "promtool node script_tools" ;;
         clippy | spdk) check_component clippy clippy && need "$BUILD_PACKAGES" ;;
         # The units and man pages are checked with systemd-analyze and groff.
         packages) need "$BUILD_PACKAGES $MUNGE_PACKAGES dpkg-dev rpm systemd groff-base cmake git python3-venv" ;;

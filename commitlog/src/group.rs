@@ -65,8 +65,10 @@ pub(crate) fn seal(
 ) -> u32 {
     let head = header_bytes(stamp.external_slots);
     group[filled..].fill(0);
-    let entries =
-        group[size_of::<GroupHeader>()..head].chunks_exact_mut(size_of::<ExternalEntry>());
+    let entries = group[size_of::<GroupHeader>()..head]
+        .as_chunks_mut::<{ size_of::<ExternalEntry>() }>()
+        .0
+        .iter_mut();
     let mut external_count = 0;
     for (place, (tag, through)) in entries.zip(externals) {
         let entry = ExternalEntry { tag: U64::new(tag), through: U64::new(through) };
@@ -195,7 +197,9 @@ pub(crate) fn parse_header(
         return Err(NotAGroup::Header("sizes"));
     }
     let externals = entries
-        .chunks_exact(size_of::<ExternalEntry>())
+        .as_chunks::<{ size_of::<ExternalEntry>() }>()
+        .0
+        .iter()
         .filter_map(|entry| ExternalEntry::read_from_bytes(entry).ok())
         .map(|entry| (entry.tag.get(), entry.through.get()))
         .collect();

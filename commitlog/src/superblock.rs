@@ -48,7 +48,7 @@ impl LogSuperblock {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let table_bytes = self.table.len() * size_of::<StreamEntry>();
         let mut bytes = vec![0; (BLOCK + table_bytes).next_multiple_of(BLOCK)];
-        let slots = bytes[BLOCK..].chunks_exact_mut(size_of::<StreamEntry>());
+        let slots = bytes[BLOCK..].as_chunks_mut::<{ size_of::<StreamEntry>() }>().0.iter_mut();
         for (place, (stream, start)) in slots.zip(&self.table) {
             let within = u32::try_from(start.lsn.0 - start.group.0).expect("groups are small");
             let entry = StreamEntry {
@@ -110,7 +110,9 @@ impl LogSuperblock {
         let count = size(header.stream_count);
         let table = bytes
             .get(BLOCK..)?
-            .chunks_exact(size_of::<StreamEntry>())
+            .as_chunks::<{ size_of::<StreamEntry>() }>()
+            .0
+            .iter()
             .take(count)
             .filter_map(|entry| StreamEntry::read_from_bytes(entry).ok())
             .map(|entry| {

@@ -43,7 +43,7 @@ impl Subject {
     /// A buffer in which each 8-byte word encodes its position and `tag`.
     async fn pattern(&self, len: usize, tag: u64) -> Buf {
         let mut buf = self.pool.alloc(len).await;
-        for (at, word) in buf.chunks_exact_mut(8).enumerate() {
+        for (at, word) in buf.as_chunks_mut::<8>().0.iter_mut().enumerate() {
             let value = (tag << 32 | at as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15);
             word.copy_from_slice(&value.to_le_bytes());
         }

@@ -170,7 +170,7 @@ impl Op {
             let block = self.first_block() + self.disk.draw(self.block_count());
             state.flip_bit(block, self.disk.draw(BLOCK_BYTES * 8));
         }
-        for (index, part) in buf.chunks_exact_mut(BLOCK_LEN).enumerate() {
+        for (index, part) in buf.as_chunks_mut::<BLOCK_LEN>().0.iter_mut().enumerate() {
             match state.current(self.first_block() + index as u64) {
                 Some(block) => part.copy_from_slice(block),
                 None => part.fill(0),
@@ -329,7 +329,8 @@ impl Device for SimDevice {
         }
         let id = state.next_op;
         state.next_op += 1;
-        let blocks: Vec<Block> = buf.chunks_exact(BLOCK_LEN).map(Block::from).collect();
+        let blocks: Vec<Block> =
+            buf.as_chunks::<BLOCK_LEN>().0.iter().map(|block| Block::from(&block[..])).collect();
         state.in_flight.insert(id, PendingWrite { offset, blocks });
         self.disk.record_event(&mut state, SimEvent::WriteSubmitted, offset, len);
         drop(state);

@@ -136,9 +136,11 @@ fn main() -> ExitCode {
         Command::Test(arguments) => test::run(&arguments),
         Command::Vm(arguments) => vm::run(&arguments),
         Command::InGuest(task) => vm::run_task(&task),
-        Command::Download { package, prefix } => {
-            portable::download(&package, &prefix, "it is built from source instead")
-        }
+        Command::Download { package, prefix } => portable::download(
+            &package,
+            &prefix,
+            "./x builds it from source instead, if it is a crate",
+        ),
         Command::SpdkTest(arguments) => spdk_test::run(&arguments),
         Command::Thrash(arguments) => thrash::run(&arguments),
         Command::DeployTest(arguments) => deploy_test::run(&arguments),

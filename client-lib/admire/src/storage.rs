@@ -57,7 +57,7 @@ pub fn status(instance: &str) -> Result<InstanceReport> {
 
 /// Adds the servers to a command. Each entry of `nodes` is one.
 fn with_servers<'a>(command: Command<'a>, nodes: &Resources, names_hosts: bool) -> Command<'a> {
-    let hosts = Some(nodes.0.join(",")).filter(|_| names_hosts && !nodes.0.is_empty());
+    let hosts = (names_hosts && !nodes.0.is_empty()).then(|| nodes.0.join(","));
     let count = (!nodes.0.is_empty()).then(|| nodes.0.len().to_string());
     command.optional("hosts", hosts).optional("servers", count)
 }

@@ -94,7 +94,7 @@ fn answers_have_all_own_changes_that_have_returned() {
                 }
                 (Request::Chmod { id, .. }, Some(_)) => table.end_change(id, true),
                 (Request::Create { depth }, Some(seen)) => {
-                    table.note_contents(fid(depth), Some(&seen[depth]).filter(|_| draw(8) > 0));
+                    table.note_contents(fid(depth), (draw(8) > 0).then_some(&seen[depth]));
                     returned[depth].mtime_ns = returned[depth].mtime_ns.max(seen[depth].mtime_ns);
                 }
             },

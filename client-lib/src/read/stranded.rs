@@ -205,7 +205,7 @@ impl StrandedReader {
         } else {
             // An emptied file may have got new data, and a replaced one has no state.
             match self.client.stranded_file(file.fid()).await {
-                Ok(now) => Some(now.epoch).filter(|_| now.stamp == file.stamp),
+                Ok(now) => (now.stamp == file.stamp).then_some(now.epoch),
                 Err(error)
                     if [libc::ENOENT, libc::EINVAL, libc::EPERM].contains(&error.errno()) =>
                 {

@@ -244,7 +244,7 @@ impl Exclusive {
 
     pub fn add_spare(&mut self, partition: PartitionId, spare: Spare) {
         let spares = self.spares.entry(partition).or_default();
-        spares.extend(Some(spare).filter(|_| spares.len() < SPARES_MAX));
+        spares.extend((spares.len() < SPARES_MAX).then_some(spare));
     }
 
     /// A handle in the partition that would have `name`.

@@ -61,8 +61,7 @@ impl LocalOpens {
     pub async fn register_writers(&self) -> Vec<(Fid, Error)> {
         let mut opens: Vec<_> = self.all.borrow().iter().filter_map(Weak::upgrade).collect();
         opens.retain(|open| open.deferred.is_some() && open.is_unregistered());
-        // An async closure here crashes the incremental builds of Rust 1.95.
-        let register = |open: Rc<LocalOpen>| async move {
+        let register = async |open: Rc<LocalOpen>| {
             open.register().await.err().map(|error| (open.handle.fid(), error))
         };
         join_all(opens.into_iter().map(register)).await.into_iter().flatten().collect()

@@ -32,10 +32,9 @@ impl RaftLog {
         let meta = snapshot.get_metadata();
         let mut entries = entries;
         let mut before = (meta.index, meta.term);
-        if entries.front().is_some_and(|first| first.index <= meta.index) {
+        if let Some(first) = entries.pop_front_if(|first| first.index <= meta.index) {
             // The term of the entry before the first retained one is unknown, so the first retained
             // entry takes that role.
-            let first = entries.pop_front().expect("checked to be non-empty");
             before = (first.index, first.term);
         }
         let newer = entries.iter().filter(|entry| entry.index > meta.index);

@@ -63,7 +63,7 @@ fn encode(ids: &Ids) -> Vec<u8> {
 }
 
 fn decode(bytes: &[u8]) -> Ids {
-    bytes.chunks_exact(4).map(|part| u32::from_le_bytes(part.try_into().unwrap())).collect()
+    bytes.as_chunks().0.iter().map(|part| u32::from_le_bytes(*part)).collect()
 }
 
 fn states(received: &Received) -> BTreeMap<StreamId, Ids> {

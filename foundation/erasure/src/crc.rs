@@ -1,5 +1,9 @@
 //! CRC32C (Castagnoli), as in iSCSI and ext4: reflected, with initial and final inversion.
 
+// Only a build without ISA-L calls this crate, and cargo cannot express that.
+#[cfg(feature = "isal")]
+use ::crc32c as _;
+
 /// CRC32C of `bytes`.
 pub fn crc32c(bytes: &[u8]) -> u32 {
     crc32c_append(0, bytes)

@@ -184,8 +184,7 @@ impl Invocation {
         }
         match &self.form {
             Form::Direct(arguments) => {
-                let servers =
-                    Some(arguments.server.join(",")).filter(|_| !arguments.server.is_empty());
+                let servers = (!arguments.server.is_empty()).then(|| arguments.server.join(","));
                 for (flag, value) in [
                     ("--server", &servers),
                     ("--pgeom", &arguments.pgeom),

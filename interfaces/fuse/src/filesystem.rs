@@ -6,19 +6,19 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::SystemTime;
 
 use bb_client::{AttributeChanges, LockOwner};
 use bb_proto::mount_control;
 use bb_runtime::boxed;
 use fuser::{
-    BsdFileFlags, Errno, FileHandle, Filesystem, INodeNo, InitFlags, IoctlFlags, KernelConfig,
-    OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty,
-    ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr,
-    Request, RequestId, TimeOrNow, WriteFlags,
+    Errno, FallocateFlags, FileHandle, FileType, Filesystem, INodeNo, InitFlags, IoctlFlags,
+    KernelConfig, LockType, Mode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
+    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen,
+    ReplyStatfs, ReplyWrite, ReplyXattr, Request, RequestId, SecurityContext, SetAttr, Whence,
+    WriteFlags, XattrFlags,
 };
 
-use crate::attributes::to_client;
+use crate::attributes::{to_client, type_bits};
 use crate::caller::Caller;
 use crate::interrupt::Interruptible;
 use crate::mount::{Mount, REQUEST_BYTES_MAX, lock};
@@ -50,7 +50,7 @@ impl Bbfs {
     /// Runs an operation on a node or a name, with the caller's credentials.
     fn run<T, F: Future<Output = Result<T, Errno>> + 'static>(
         &self,
-        request: (&Request, u32),
+        request: (&Request, Mode),
         subject: &Subject,
         reply: impl Reply<T>,
         operation: impl FnOnce(Call) -> F + Send + 'static,
@@ -61,13 +61,14 @@ impl Bbfs {
     /// Like [`Self::run`], but replies at once if `cached` has the result.
     fn run_unless_cached<T, F: Future<Output = Result<T, Errno>> + 'static>(
         &self,
-        (request, umask): (&Request, u32),
+        (request, umask): (&Request, Mode),
         subject: &Subject,
         reply: impl Reply<T>,
         cached: impl FnOnce(&Caller, &Target) -> Option<Result<T, Errno>>,
         operation: impl FnOnce(Call) -> F + Send + 'static,
     ) {
         let mount = self.0.clone();
+        let umask = u32::from(umask.bits());
         let found = mount.callers.of(&mount.caches.threads, request, umask).and_then(|caller| {
             let mut nodes = lock(&mount.nodes);
             let uid = caller.credentials.uid;
@@ -121,14 +122,14 @@ impl Bbfs {
         reply: impl Reply<T>,
         operation: impl FnOnce(Call) -> F + Send + 'static,
     ) {
-        self.run((request, 0), &Subject::Node(id), reply, operation);
+        self.run((request, Mode::empty()), &Subject::Node(id), reply, operation);
     }
 
     /// Like [`Self::run`], for an open or a change of names. Its path must not have been resolved
     /// with entries that were fetched ahead.
     fn run_on_fresh_path<T, F: Future<Output = Result<T, Errno>> + 'static>(
         &self,
-        request: (&Request, u32),
+        request: (&Request, Mode),
         subject: &Subject,
         reply: impl Reply<T>,
         operation: impl FnOnce(Call) -> F + Send + 'static,
@@ -141,7 +142,7 @@ impl Bbfs {
 
     fn change_name<T, F: Future<Output = Result<T, Errno>> + 'static>(
         &self,
-        request: (&Request, u32),
+        request: (&Request, Mode),
         name: Name,
         reply: impl Reply<T>,
         operation: impl FnOnce(Call, Name) -> F + Send + 'static,
@@ -178,10 +179,10 @@ const fn normally(request: &Request) -> (&Request, Interruptible) {
     (request, Interruptible::Normally)
 }
 
-const fn as_lock(request: &Request, kind: i32, waits: bool) -> (&Request, Interruptible) {
+const fn as_lock(request: &Request, kind: LockType, waits: bool) -> (&Request, Interruptible) {
     (
         request,
-        if waits && kind != libc::F_UNLCK {
+        if waits && !matches!(kind, LockType::Unlock) {
             Interruptible::Immediately
         } else {
             Interruptible::Normally
@@ -234,7 +235,9 @@ impl Filesystem for Bbfs {
         let cached = |caller: &Caller, target: &_| {
             if caller.is_rsync() { None } else { self.0.cached_lookup(caller, target, &name) }
         };
-        self.run_unless_cached((request, 0), &subject, reply, cached, |call| call.lookup(owned));
+        self.run_unless_cached((request, Mode::empty()), &subject, reply, cached, |call| {
+            call.lookup(owned)
+        });
     }
 
     fn forget(&self, _: &Request, id: INodeNo, lookups: u64) {
@@ -262,7 +265,7 @@ impl Filesystem for Bbfs {
                 self.on_file(normally(request), handle, reply, move |call| call.refresh_size(pid));
             }
             None => self.run_unless_cached(
-                (request, 0),
+                (request, Mode::empty()),
                 &Subject::Descriptor(id),
                 reply,
                 |caller, target| self.0.attributes_in_tree(caller, target, id.0).map(Ok),
@@ -275,32 +278,22 @@ impl Filesystem for Bbfs {
         &self,
         request: &Request,
         id: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        atime: Option<TimeOrNow>,
-        mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
+        changes: SetAttr,
         handle: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _flags: Option<BsdFileFlags>,
         // The servers clear these bits at a truncate or chown anyway.
         _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
         let attributes = AttributeChanges {
-            mode,
-            uid,
-            gid,
-            atime: atime.map(to_client),
-            mtime: mtime.map(to_client),
+            mode: changes.mode.map(|mode| mode.bits().into()),
+            uid: changes.uid,
+            gid: changes.gid,
+            atime: changes.atime.map(to_client),
+            mtime: changes.mtime.map(to_client),
         };
         let subject = if handle.is_some() { Subject::Descriptor(id) } else { Subject::Node(id) };
-        self.run((request, 0), &subject, reply, move |call| {
-            call.set_attributes(id.0, Changes { attributes, size, handle })
+        self.run((request, Mode::empty()), &subject, reply, move |call| {
+            call.set_attributes(id.0, Changes { attributes, size: changes.size, handle })
         });
     }
 
@@ -313,18 +306,20 @@ impl Filesystem for Bbfs {
         request: &Request,
         parent: INodeNo,
         entry: &OsStr,
-        mode: u32,
-        umask: u32,
+        kind: FileType,
+        mode: Mode,
+        umask: Mode,
         rdev: u32,
         _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        if mode & libc::S_IFMT == libc::S_IFSOCK {
+        if kind == FileType::Socket {
             // The kernel does not repeat a bind(2) after `ESTALE`.
             self.0.caches.forget_reader(request.pid());
         }
         self.change_name((request, umask), name(parent, entry), reply, move |call, name| {
-            call.mknod(name, mode, rdev)
+            call.mknod(name, type_bits(kind) | u32::from(mode.bits()), rdev)
         });
     }
 
@@ -333,22 +328,23 @@ impl Filesystem for Bbfs {
         request: &Request,
         parent: INodeNo,
         entry: &OsStr,
-        mode: u32,
-        umask: u32,
+        mode: Mode,
+        umask: Mode,
         _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         self.change_name((request, umask), name(parent, entry), reply, move |call, name| {
-            call.mkdir(name, mode)
+            call.mkdir(name, mode.bits().into())
         });
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, entry: &OsStr, reply: ReplyEmpty) {
-        self.change_name((request, 0), name(parent, entry), reply, Call::unlink);
+        self.change_name((request, Mode::empty()), name(parent, entry), reply, Call::unlink);
     }
 
     fn rmdir(&self, request: &Request, parent: INodeNo, entry: &OsStr, reply: ReplyEmpty) {
-        self.change_name((request, 0), name(parent, entry), reply, Call::rmdir);
+        self.change_name((request, Mode::empty()), name(parent, entry), reply, Call::rmdir);
     }
 
     fn symlink(
@@ -358,10 +354,11 @@ impl Filesystem for Bbfs {
         entry: &OsStr,
         text: &Path,
         _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let text = text.as_os_str().as_bytes().to_vec();
-        self.change_name((request, 0), name(parent, entry), reply, |call, name| {
+        self.change_name((request, Mode::empty()), name(parent, entry), reply, |call, name| {
             call.symlink(name, text)
         });
     }
@@ -378,9 +375,12 @@ impl Filesystem for Bbfs {
         reply: ReplyEmpty,
     ) {
         let to = name(new_parent, new_entry);
-        self.change_name((request, 0), name(parent, entry), reply, move |call, from| {
-            call.rename(from, to, flags.bits())
-        });
+        self.change_name(
+            (request, Mode::empty()),
+            name(parent, entry),
+            reply,
+            move |call, from| call.rename(from, to, flags.bits()),
+        );
     }
 
     fn link(
@@ -392,7 +392,7 @@ impl Filesystem for Bbfs {
         reply: ReplyEntry,
     ) {
         let name = name(parent, entry);
-        self.run_on_fresh_path((request, 0), &Subject::Node(id), reply, move |call| {
+        self.run_on_fresh_path((request, Mode::empty()), &Subject::Node(id), reply, move |call| {
             call.link(id.0, name)
         });
     }
@@ -405,7 +405,7 @@ impl Filesystem for Bbfs {
         _kill_suid_gid: bool,
         reply: ReplyOpen,
     ) {
-        self.run_on_fresh_path((request, 0), &Subject::Node(id), reply, move |call| {
+        self.run_on_fresh_path((request, Mode::empty()), &Subject::Node(id), reply, move |call| {
             call.open(id.0, flags.0)
         });
     }
@@ -415,18 +415,19 @@ impl Filesystem for Bbfs {
         request: &Request,
         parent: INodeNo,
         entry: &OsStr,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
         _kill_suid_gid: bool,
         _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
-        if is_lfs_setstripe(request, flags) {
+        if is_lfs_setstripe(request, flags.0) {
             return reply.error(Errno::EOPNOTSUPP);
         }
         self.change_name((request, umask), name(parent, entry), reply, move |call, name| {
-            call.create(name, flags, mode)
+            call.create(name, flags.0, mode.bits().into())
         });
     }
 
@@ -434,15 +435,16 @@ impl Filesystem for Bbfs {
         &self,
         request: &Request,
         parent: INodeNo,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
         _kill_suid_gid: bool,
         _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         self.run_on_fresh_path((request, umask), &Subject::Node(parent), reply, move |call| {
-            call.create_temporary(parent.0, flags, mode)
+            call.create_temporary(parent.0, flags.0, mode.bits().into())
         });
     }
 
@@ -580,12 +582,12 @@ impl Filesystem for Bbfs {
         handle: FileHandle,
         offset: u64,
         len: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
         let uid = request.uid().and_then(|uid| self.0.callers.users.to_host(uid));
         self.on_file(normally(request), handle, reply, move |call| {
-            call.allocate(uid, mode, offset, len)
+            call.allocate(uid, mode.bits(), offset, len)
         });
     }
 
@@ -594,8 +596,8 @@ impl Filesystem for Bbfs {
         request: &Request,
         _: INodeNo,
         handle: FileHandle,
-        offset: i64,
-        whence: i32,
+        offset: u64,
+        whence: Whence,
         reply: ReplyLseek,
     ) {
         self.on_file(normally(request), handle, reply, move |call| call.seek(offset, whence));
@@ -637,8 +639,7 @@ impl Filesystem for Bbfs {
         owner: fuser::LockOwner,
         first: u64,
         last: u64,
-        kind: i32,
-        _pid: u32,
+        kind: LockType,
         reply: ReplyLock,
     ) {
         self.on_file(normally(request), handle, reply, move |call| {
@@ -654,7 +655,7 @@ impl Filesystem for Bbfs {
         owner: fuser::LockOwner,
         first: u64,
         last: u64,
-        kind: i32,
+        kind: LockType,
         pid: u32,
         waits: bool,
         reply: ReplyEmpty,
@@ -671,7 +672,7 @@ impl Filesystem for Bbfs {
         _: INodeNo,
         handle: FileHandle,
         owner: fuser::LockOwner,
-        kind: i32,
+        kind: LockType,
         pid: u32,
         waits: bool,
         reply: ReplyEmpty,
@@ -757,11 +758,14 @@ impl Filesystem for Bbfs {
         id: INodeNo,
         name: &OsStr,
         value: &[u8],
-        flags: i32,
+        flags: XattrFlags,
         _position: u32,
+        // The backing file system clears this bit, because the servers act as the caller.
+        _kill_sgid: bool,
         reply: ReplyEmpty,
     ) {
-        let (name, value) = (name.as_bytes().to_vec(), (value.to_vec(), flags.cast_unsigned()));
+        let name = name.as_bytes().to_vec();
+        let value = (value.to_vec(), flags.bits().cast_unsigned());
         self.on_node(request, id, reply, move |call| call.change_xattr(id.0, name, Some(value)));
     }
 

@@ -1,7 +1,7 @@
 //! Mounts, remounts and unmounts.
 //!
-//! fuser gives its own mounts the type `fuse`. Tools such as df and updatedb need `fuse.bbfs`, so
-//! this module calls mount(2) itself. fuser runs fusermount3 for a user who may not do that.
+//! This module calls mount(2) itself, so that it alone decides when the mount is detached. fuser
+//! runs fusermount3 for a user who may not call it.
 
 use std::ffi::CString;
 use std::fs::File;

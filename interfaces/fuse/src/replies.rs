@@ -8,7 +8,7 @@ use std::time::Duration;
 use bb_proto::meta::Space;
 use bb_proto::mount_control;
 use fuser::{
-    Errno, FileAttr, FileHandle, FopenFlags, INodeNo, ReplyAttr, ReplyCreate, ReplyData,
+    Errno, FileAttr, FileHandle, FopenFlags, INodeNo, LockType, ReplyAttr, ReplyCreate, ReplyData,
     ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen,
     ReplyStatfs, ReplyWrite, ReplyXattr,
 };
@@ -41,8 +41,10 @@ replies! {
     ReplyAttr, |reply, (attributes, ttl) => (FileAttr, Duration)| reply.attr(&ttl, &attributes);
     ReplyOpen, |reply, (handle, flags) => (FileHandle, FopenFlags)| reply.opened(handle, flags);
     ReplyWrite, |reply, len => u32| reply.written(len);
-    ReplyLseek, |reply, offset => i64| reply.offset(offset);
-    ReplyLock, |reply, lock => (u64, u64, i32, u32)| reply.locked(lock.0, lock.1, lock.2, lock.3);
+    ReplyLseek, |reply, offset => u64| reply.offset(offset);
+    ReplyLock, |reply, lock => (u64, u64, LockType, u32)| {
+        reply.locked(lock.0, lock.1, lock.2, lock.3);
+    };
     ReplyIoctl, |reply, message => mount_control::Reply| match mount_control::pack(&message) {
         Some(buffer) => reply.ioctl(0, &buffer),
         None => reply.error(Errno::EOVERFLOW),

@@ -159,8 +159,7 @@ impl ClusterKey {
         message.extend_from_slice(cluster);
         // Chain both halves of the cluster key, so that the result depends on both.
         let mut key = [0; 16];
-        for half in self.0.chunks_exact(16) {
-            let half = <&[u8; 16]>::try_from(half).expect("half of 32 bytes");
+        for half in self.0.as_chunks().0 {
             message.extend(key);
             key = SipHasher24::new_with_key(half).hash(&message).as_bytes();
         }

@@ -138,8 +138,7 @@ impl BlockStore {
         let start = self.offset_of(entry.address(), entry.block_log2);
         let mut chunk_crcs = Vec::with_capacity(get.runs().next().map_or(0, |run| run.len()));
         for run in get.runs() {
-            let Some(crcs) = entry.crcs.as_slice().get(run.clone()).filter(|c| !c.is_empty())
-            else {
+            let Some(crcs) = entry.crcs.as_slice().get(run).filter(|c| !c.is_empty()) else {
                 return Err(Failure::new(
                     Code::Invalid,
                     "the requested chunks are outside the block",

@@ -304,11 +304,9 @@ fn lookup_of_parent(request: &Request) -> Option<Box<Request>> {
 /// The paths of an operation.
 fn paths_of(op: &Op) -> [Option<Vec<u8>>; 2] {
     match op {
-        Op::Fstat(proof) => [
-            Some(anchored(&proof.bfs_handle, b""))
-                .filter(|_| synthetic(&proof.bfs_handle).is_some()),
-            None,
-        ],
+        Op::Fstat(proof) => {
+            [synthetic(&proof.bfs_handle).map(|_| anchored(&proof.bfs_handle, b"")), None]
+        }
         Op::Statvfs(_) => [None, None],
         Op::Create(op) => [Some(op.path.clone()), None],
         op => op.clone().paths_mut().map(|path| path.cloned()),

@@ -79,7 +79,7 @@ impl DeviceAdder<'_> {
                     watch.addresses.push(job.store.address);
                     drop(job.result.send(added));
                 }
-                Ok(None) => return pending().await,
+                Ok(None) => pending().await,
                 Err(_) => watch.probe(self.shards, self.opener, self.reactor.rt.now()).await,
             }
         }

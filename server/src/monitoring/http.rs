@@ -71,7 +71,7 @@ pub(super) async fn serve<F: Future<Output = Reply> + 'static>(
 ) {
     let (listener, get) = (uring.adopt(listener.into()), Rc::new(get));
     let open = Rc::new(RefCell::new(BTreeMap::new()));
-    for number in 0_u64.. {
+    for number in 0..=u64::MAX {
         let Ok(socket) = uring.accept(&listener).await else {
             rt.sleep(ACCEPT_PAUSE).await;
             continue;

@@ -32,7 +32,7 @@ fn join(directory: &[u8], name: &[u8]) -> Vec<u8> {
 impl TreeRegistry {
     /// On the Raft leader, checks the roots for as long as the server runs.
     pub(super) async fn watch_roots(self) {
-        for round in 0_u64.. {
+        for round in 0..=u64::MAX {
             self.ctx.rt.sleep(INTERVAL).await;
             let annex = self.ctx.shared.annex();
             if self.membership.leader() != Some(self.ctx.shared.node)

@@ -265,7 +265,7 @@ pub fn content(key: BlockKey, block_log2: u8) -> Vec<u8> {
     let seed = u64::from(key.pg.sequence) << 8 | u64::from(key.index);
     let mut rng = fastrand::Rng::with_seed(seed ^ key.pg.slot.0 << 40);
     let mut bytes = vec![0; 1 << block_log2];
-    for word in bytes.chunks_exact_mut(8) {
+    for word in bytes.as_chunks_mut::<8>().0 {
         word.copy_from_slice(&rng.u64(..).to_le_bytes());
     }
     bytes

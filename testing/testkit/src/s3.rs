@@ -168,7 +168,7 @@ fn program() -> Result<PathBuf> {
     let test = std::env::current_exe().unwrap_or_default();
     let tool = format!("tools/seaweedfs-{}/bin", S3Server::VERSION);
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let directories = test.ancestors().take(4).map(|directory| directory.join(&tool));
+    let directories = test.ancestors().map(|directory| directory.join(&tool));
     let mut programs = directories.chain(std::env::split_paths(&path)).map(|bin| bin.join("weed"));
     programs.find(|program| program.is_file()).ok_or_else(|| {
         "SeaweedFS is missing: run `./x test --only seaweedfs`, or add `weed` to PATH".to_owned()

@@ -98,7 +98,7 @@ fn steps(task: &Task, logs: &Path) -> Outcome {
     let disk = Path::new("/run/demo");
     node::mount_disk(disk)?;
     let controllers = node::controllers()?;
-    let servers = (1..).zip(controllers.chunks_exact(2)).map(|(number, pair)| {
+    let servers = (1..).zip(controllers.as_chunks::<2>().0).map(|(number, pair)| {
         let devices = [1, 2].map(|namespace| node::store(&pair[1], namespace, task.provider));
         let rail = |ip| {
             let address = format!("{ip}:{}", 7500 + number);

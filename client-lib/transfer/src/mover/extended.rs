@@ -95,7 +95,7 @@ impl Extended {
 
 /// With an ACL, a mode's group bits are its mask. Without it, they would be the group's own rights.
 fn mode_without(acl: &[u8], mode: u32) -> u32 {
-    let mut entries = acl.get(4..).unwrap_or_default().chunks_exact(8);
+    let mut entries = acl.get(4..).unwrap_or_default().as_chunks::<8>().0.iter();
     let rights = entries.find(|entry| entry[0] == GROUP_TAG).map_or(0, |entry| entry[2]);
     mode & (!0o070 | u32::from(rights) << 3)
 }

@@ -151,16 +151,8 @@ fn is_pending(slots: &[TimerSlot], due: &TimerEntry) -> bool {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
-    use std::sync::Arc;
-    use std::task::Wake;
 
     use super::*;
-
-    struct NoopWaker;
-
-    impl Wake for NoopWaker {
-        fn wake(self: Arc<Self>) {}
-    }
 
     #[test]
     fn timers_match_a_sorted_model_under_cancellation() {
@@ -171,7 +163,7 @@ mod tests {
             match rng.u32(..10) {
                 0..5 => {
                     let at = Instant::from_nanos(now + rng.u64(1..100));
-                    let waker = Waker::from(Arc::new(NoopWaker));
+                    let waker = Waker::noop().clone();
                     model.insert((at, step), timers.add(at, waker));
                 }
                 5..9 => {

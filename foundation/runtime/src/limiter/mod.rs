@@ -118,7 +118,7 @@ impl TokenBucket {
     pub fn charge(&self, began: Instant, cost: Duration) -> Instant {
         let add = |full_at_ns| Instant::from_nanos(full_at_ns).max(began) + cost;
         let (Ok(before) | Err(before)) =
-            self.full_at_ns.fetch_update(Relaxed, Relaxed, |at| Some(add(at).as_nanos()));
+            self.full_at_ns.try_update(Relaxed, Relaxed, |at| Some(add(at).as_nanos()));
         began + add(before).since(began).saturating_sub(self.burst)
     }
 

@@ -68,8 +68,10 @@ fn start() -> Result<Variables> {
         directory: job.directory.clone(),
         error_file: job.error_file()?,
         task: std::env::var("SLURM_TASK_PID").ok().and_then(|pid| pid.parse().ok()),
-        instance: Some(Instance::named(&request.instance(job.id))?.path)
-            .filter(|_| request.mode.is_some()),
+        instance: request
+            .mode
+            .is_some()
+            .then_some(Instance::named(&request.instance(job.id))?.path),
         context: request.context(job.id),
         flushes: request.flushes,
         ..Record::default()

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
 use bb_client::{FilledBuffers, Loans, Meter, WriteBuffers};
-use fuser::{Errno, ReplyData};
+use fuser::{Errno, ReplyData, Whence};
 
 use super::{FileCall, errno};
 use crate::caller::Payer;
@@ -265,14 +265,12 @@ impl FileCall {
         Ok(())
     }
 
-    pub async fn seek(self, offset: i64, whence: i32) -> Result<i64, Errno> {
-        let offset = u64::try_from(offset).map_err(|_| Errno::ENXIO)?;
+    pub async fn seek(self, offset: u64, whence: Whence) -> Result<u64, Errno> {
         self.collect_mapped_pages(offset..u64::MAX).await;
         let found = match whence {
-            libc::SEEK_DATA => self.open.file.seek_data(offset).await,
-            libc::SEEK_HOLE => self.open.file.seek_hole(offset).await,
-            _ => return Err(Errno::EINVAL),
+            Whence::Data => self.open.file.seek_data(offset).await,
+            Whence::Hole => self.open.file.seek_hole(offset).await,
         };
-        found.map(u64::cast_signed).map_err(errno)
+        found.map_err(errno)
     }
 }

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bb_client::{Lock, LockConflict, LockOwner};
-use fuser::Errno;
+use fuser::{Errno, LockType};
 
 use super::{FileCall, errno};
 
@@ -22,17 +22,17 @@ pub const fn byte_range(first: u64, last: u64) -> Range<u64> {
 }
 
 impl FileCall {
-    /// Takes or releases a lock. `kind` is `F_RDLCK`, `F_WRLCK` or `F_UNLCK`.
+    /// Takes or releases a lock.
     pub async fn set_lock(
         self,
         owner: LockOwner,
         range: Range<u64>,
-        kind: i32,
+        kind: LockType,
         pid: u32,
         waits: bool,
     ) -> Result<(), Errno> {
         let (open, worker) = (self.open.clone(), self.worker.clone());
-        if kind == libc::F_UNLCK {
+        if kind == LockType::Unlock {
             return worker
                 .to_completion(async move {
                     if open.file.has_locks(owner) && open.is_cached && open.is_writable() {
@@ -53,7 +53,7 @@ impl FileCall {
                 Duration::ZERO
             }
         };
-        let lock = Lock { owner, range, exclusive: kind == libc::F_WRLCK, pid };
+        let lock = Lock { owner, range, exclusive: kind == LockType::Write, pid };
         open.file.lock(&lock, (!waits).then_some(patience)).await.map_err(errno)?;
         // The previous holder may have changed the file.
         self.drop_outdated_pages().await;
@@ -65,18 +65,18 @@ impl FileCall {
         self,
         owner: u64,
         range: Range<u64>,
-        kind: i32,
-    ) -> Result<(u64, u64, i32, u32), Errno> {
+        kind: LockType,
+    ) -> Result<(u64, u64, LockType, u32), Errno> {
         let lock = Lock {
             owner: LockOwner::Fcntl(owner),
             range,
-            exclusive: kind == libc::F_WRLCK,
+            exclusive: kind == LockType::Write,
             pid: 0,
         };
         Ok(match self.open.file.test_lock(&lock).await.map_err(errno)? {
-            None => (0, 0, libc::F_UNLCK, 0),
+            None => (0, 0, LockType::Unlock, 0),
             Some(LockConflict { range, exclusive, pid, is_local, .. }) => {
-                let kind = if exclusive { libc::F_WRLCK } else { libc::F_RDLCK };
+                let kind = if exclusive { LockType::Write } else { LockType::Read };
                 // Another host's process id would name an unrelated process here.
                 (range.start, (range.end - 1).min(OFFSET_MAX), kind, if is_local { pid } else { 0 })
             }

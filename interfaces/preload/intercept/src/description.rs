@@ -391,7 +391,7 @@ impl Description {
             libc::SEEK_CUR => {
                 // Atomic, or asking for the offset could undo another process's write.
                 let moved = |old: u64| from(old.cast_signed()).ok();
-                let old = offset.fetch_update(AcqRel, Acquire, moved);
+                let old = offset.try_update(AcqRel, Acquire, moved);
                 return Ok(old.map_err(|_| Errno(libc::EINVAL))?.cast_signed() + distance);
             }
             libc::SEEK_DATA | libc::SEEK_HOLE => {

@@ -59,7 +59,7 @@ impl Path {
                 b".." => {
                     self.len = self.bytes().iter().rposition(|byte| *byte == b'/').unwrap_or(0);
                 }
-                _ => self.push([b'/'].into_iter().chain(name.iter().copied())),
+                _ => self.push(b"/".iter().chain(name).copied()),
             }
         }
         if self.len == 0 {

@@ -134,7 +134,7 @@ impl<'a> Ring<'a> {
             (head + count <= self.header[TAIL_AT].load(Acquire) + self.capacity())
                 .then_some(head + count)
         };
-        let position = self.header[HEAD_AT].fetch_update(Relaxed, Relaxed, reserve).ok()?;
+        let position = self.header[HEAD_AT].try_update(Relaxed, Relaxed, reserve).ok()?;
         for (part, at) in name.chunks(NAME_BYTES_PER_SLOT).zip(position + 1..) {
             self.slot(at)[0].store(0, Relaxed);
             store_text(&self.slot(at)[1..], part);

@@ -186,7 +186,8 @@ async fn decode_region(
     if flags & !(TRUNCATING | HAS_UNKNOWN) != 0 {
         return Err(DecodeError::Field("region flags"));
     }
-    region.truncating = Some(take_u64(reader)?).filter(|_| flags & TRUNCATING != 0);
+    let truncating = take_u64(reader)?;
+    region.truncating = (flags & TRUNCATING != 0).then_some(truncating);
     for _ in 0..take_len(reader)? {
         let op = OpId(take_u64(reader)?);
         let intent =

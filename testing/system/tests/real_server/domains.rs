@@ -28,8 +28,8 @@ fn real_domain_stops_for_maintenance_while_all_files_stay_readable() {
     bbadm(&cluster, 2, "cluster domain stop a --for 2");
 
     bbadm(&cluster, 0, "cluster domain stop a --for 1h");
-    for index in 0..2 {
-        assert!(cluster.servers[index].wait_for_exit(30).unwrap().success());
+    for server in &mut cluster.servers[..2] {
+        assert!(server.wait_for_exit(30).unwrap().success());
     }
     for seed in 0..20 {
         assert!(read(&client, &format!("/{seed}")) == bytes(seed, 1 << 20));

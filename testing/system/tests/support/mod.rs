@@ -76,7 +76,8 @@ fn artifact(built: &Once, name: &str, selection: &[&str]) -> PathBuf {
         assert!(status.expect("cargo starts").success(), "cannot build {name}");
     });
     let test = std::env::current_exe().expect("this program's path");
-    let path = test.parent().expect("the directory deps").with_file_name(name);
+    let build = test.ancestors().find(|directory| directory.ends_with("build"));
+    let path = build.expect("cargo keeps tests below the directory build").with_file_name(name);
     assert!(path.exists(), "{} is missing: cargo build {}", path.display(), selection.join(" "));
     path
 }

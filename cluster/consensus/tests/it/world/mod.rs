@@ -91,8 +91,10 @@ impl StateMachine for ListMachine {
             return Err(SnapshotRejected { reason: "truncated".to_owned() });
         }
         let words: Vec<u64> = snapshot[..snapshot.len() - self.padding]
-            .chunks_exact(8)
-            .map(|word| u64::from_le_bytes(word.try_into().unwrap()))
+            .as_chunks()
+            .0
+            .iter()
+            .map(|word| u64::from_le_bytes(*word))
             .collect();
         self.last_index = words[0];
         *self.list.borrow_mut() = words[1..].to_vec();

@@ -262,7 +262,7 @@ impl Hosted {
             .filter_map(|id| {
                 let rank = taken.entry(map.partition(PartitionId(id))?.primary).or_default();
                 *rank += 1;
-                Some((*rank, id)).filter(|_| *rank <= STRIPES_PER_NODE)
+                (*rank <= STRIPES_PER_NODE).then_some((*rank, id))
             })
             .collect();
         ranked.sort_by_key(|(rank, _)| *rank);

@@ -7,7 +7,7 @@ const LINE_BYTES: usize = 8;
 
 /// The records in some data. The direct user's lines are not numbers.
 pub fn records(data: &[u8]) -> BTreeSet<u64> {
-    let mut lines: Vec<&[u8]> = data.chunks_exact(LINE_BYTES).collect();
+    let mut lines: Vec<&[u8; LINE_BYTES]> = data.as_chunks().0.iter().collect();
     lines.dedup();
     lines.into_iter().filter_map(|line| str::from_utf8(line).ok()?.parse().ok()).collect()
 }

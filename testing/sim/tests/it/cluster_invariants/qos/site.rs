@@ -169,7 +169,7 @@ pub fn repeat(process: &ClientProcess, client: Client, work: Work, path: String,
         let file = client.open(path.as_bytes(), flags, 0o666).await.unwrap();
         let mut bytes = vec![1; PIECE.try_into().unwrap()];
         let len = if flags == FLAGS { 4 * MIB } else { file.size().await.unwrap() };
-        for call in 0_u64.. {
+        for call in 0..=u64::MAX {
             let offset = call * PIECE % len;
             let amount = match work {
                 Work::Write => file.pwrite(&bytes, offset).await.unwrap(),
