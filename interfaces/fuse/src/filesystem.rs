@@ -37,8 +37,6 @@ pub struct Bbfs(pub Arc<Mount>);
 /// What a request concerns.
 enum Subject {
     Node(INodeNo),
-    /// A node whose descriptor the caller may have inherited from another user.
-    Descriptor(INodeNo),
     Name(Name),
 }
 
@@ -71,15 +69,11 @@ impl Bbfs {
         let umask = u32::from(umask.bits());
         let found = mount.callers.of(&mount.caches.threads, request, umask).and_then(|caller| {
             let mut nodes = lock(&mount.nodes);
-            let uid = caller.credentials.uid;
-            let (Subject::Node(INodeNo(used))
-            | Subject::Descriptor(INodeNo(used))
-            | Subject::Name((used, _))) = subject;
+            let (Subject::Node(INodeNo(used)) | Subject::Name((used, _))) = subject;
             nodes.note_use(*used, caller.pid);
             let target = match subject {
-                Subject::Node(id) => nodes.target(id.0, uid),
-                Subject::Descriptor(id) => nodes.target_of_descriptor(id.0, uid),
-                Subject::Name(name) => nodes.child(name, uid),
+                Subject::Node(id) => nodes.target(id.0),
+                Subject::Name(name) => nodes.child(name),
             };
             Ok((caller, target?, nodes.clock()))
         });
@@ -266,7 +260,7 @@ impl Filesystem for Bbfs {
             }
             None => self.run_unless_cached(
                 (request, Mode::empty()),
-                &Subject::Descriptor(id),
+                &Subject::Node(id),
                 reply,
                 |caller, target| self.0.attributes_in_tree(caller, target, id.0).map(Ok),
                 move |call| call.get_attributes(id.0),
@@ -291,8 +285,7 @@ impl Filesystem for Bbfs {
             atime: changes.atime.map(to_client),
             mtime: changes.mtime.map(to_client),
         };
-        let subject = if handle.is_some() { Subject::Descriptor(id) } else { Subject::Node(id) };
-        self.run((request, Mode::empty()), &subject, reply, move |call| {
+        self.on_node(request, id, reply, move |call| {
             call.set_attributes(id.0, Changes { attributes, size: changes.size, handle })
         });
     }

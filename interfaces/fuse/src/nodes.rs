@@ -1,18 +1,18 @@
 //! The inodes that the kernel knows, here called nodes.
 //!
 //! A node's id is its inode number on the backing file system, so that it is the same on every
-//! host. FUSE gives the root the id 1, so those two numbers are swapped. If the backing file system
-//! reuses a number, the new generation makes the kernel discard the old inode.
+//! host. FUSE gives the root the id 1, so those two numbers are swapped. An *alias* is a node with
+//! another id. There are two reasons for one:
 //!
-//! The kernel has one name for a directory. If another client has moved the directory, the kernel
-//! moves that name at the next lookup, but only if no rename holds its locks. Otherwise the call
-//! fails with `ESTALE`, and is repeated once. That second lookup gets an *alias*: a new node, whose
-//! id is not its inode number.
+//! - The kernel still knows another file under the number, which the backing file system has reused
+//!   or repeats in a snapshot. An id never passes from one file to another.
+//! - The kernel has one name for a directory. If another client has moved the directory, the kernel
+//!   moves that name at the next lookup, but only if no rename holds its locks. Otherwise the call
+//!   fails with `ESTALE`, and is repeated once. That second lookup gets an alias.
 
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
-use std::time::Duration;
 
 use bb_client::{ChangeNumber, ContentsVersion, Entry, Handle, Place};
 use bb_proto::Fid;
@@ -24,15 +24,10 @@ use rustc_hash::{FxHashMap, FxHasher};
 use crate::attributes::is_directory;
 use crate::caches::Validity;
 use crate::caller::Caller;
-use crate::mount::now;
 use crate::operations::KernelFile;
 
 /// The id of the root directory.
 pub const ROOT: u64 = 1;
-
-/// For this long after its number was reused, a node serves only the user who has looked it up.
-/// Another user's request may still concern the old inode.
-const REUSE_GUARD: Duration = Duration::from_secs(1);
 
 /// The table of removed names is emptied at this size.
 const VACATED_MAX: usize = 256;
@@ -72,8 +67,10 @@ pub struct Node {
     pub handle: Option<Handle>,
     /// The kernel's references.
     lookups: u64,
-    /// For an alias: the usual id of its directory.
+    /// For an alias: the inode number that programs see.
     alias_of: Option<u64>,
+    /// For an alias: the file that had its number, until it is known whether that still exists.
+    pub namesake: Option<Box<Handle>>,
     /// The worker that has all opens of the file.
     pub worker: usize,
     /// The name under which the kernel last found the node.
@@ -108,7 +105,6 @@ pub struct Node {
     /// The values of [`Nodes::clock`] at the last change through this mount, and the last lookup.
     changed_at: u64,
     seen_at: u64,
-    reused_for: Option<Box<(u32, Instant)>>,
     /// For a directory that was found in a new parent: the threads that got that reply. The kernel
     /// has moved its name once one of them makes a request on it.
     moved_for: Vec<u32>,
@@ -119,8 +115,8 @@ pub struct Nodes {
     nodes: FxHashMap<u64, Node>,
     /// Users choose names, so this map must not depend on a weak hash function.
     by_name: BTreeMap<Name, u64>,
-    /// The newest alias of each directory that has one, by its usual id.
-    aliases: FxHashMap<u64, u64>,
+    /// The newest alias of each file that has one.
+    aliases: FxHashMap<Fid, u64>,
     /// The worker of each recently removed name, unless that is its default worker. A server
     /// recognizes the replacement of a file only if the removal and the creation use one session.
     vacated: BTreeMap<Name, usize>,
@@ -148,10 +144,13 @@ impl Nodes {
         self.nodes.len()
     }
 
-    /// The id for an inode number of the backing file system.
-    pub fn id_of(&self, inode: u64) -> u64 {
-        let number = self.number_of(inode);
-        self.aliases.get(&number).copied().unwrap_or(number)
+    /// The id of an entry's file, if the kernel knows that file.
+    pub fn id_of(&self, entry: &Entry) -> Option<u64> {
+        let fid = entry.handle.fid();
+        let number = self.number_of(entry.attributes.inode);
+        let is_same = |node: &Node| node.handle.as_ref().is_none_or(|handle| handle.fid() == fid);
+        let usual = || self.nodes.get(&number).is_some_and(is_same).then_some(number);
+        self.aliases.get(&fid).copied().or_else(usual)
     }
 
     /// The inode number that programs see for a node.
@@ -179,31 +178,19 @@ impl Nodes {
 
     /// The node of an entry, if the kernel knows that file.
     pub fn of_entry(&self, entry: &Entry) -> Option<&Node> {
-        let node = self.nodes.get(&self.id_of(entry.attributes.inode))?;
-        node.handle.as_ref().is_none_or(|handle| handle.fid() == entry.handle.fid()).then_some(node)
+        self.nodes.get(&self.id_of(entry)?)
     }
 
-    /// How a request of the user `uid` names a node, and the node's worker.
-    pub fn target(&self, id: u64, uid: u32) -> Result<(Target, usize), Errno> {
+    /// How a request names a node, and the node's worker.
+    pub fn target(&self, id: u64) -> Result<(Target, usize), Errno> {
         let node = self.nodes.get(&id).ok_or(Errno::ESTALE)?;
-        if node.reused_for.as_ref().is_some_and(|guard| guard.0 != uid && now() < guard.1) {
-            return Err(Errno::ESTALE);
-        }
         let path = if node.handle.is_none() { b"/".to_vec() } else { Vec::new() };
         Ok((Target { base: node.handle.clone(), path }, node.worker))
     }
 
-    /// Like [`Self::target`], for fstat(2) and ftruncate(2), which the kernel does not retry after
-    /// `ESTALE`. An open node serves them for any user in spite of [`REUSE_GUARD`]. A truncate's
-    /// handle proves that it concerns the new inode, and a stat changes nothing.
-    pub fn target_of_descriptor(&self, id: u64, uid: u32) -> Result<(Target, usize), Errno> {
-        let open = self.nodes.get(&id).filter(|node| node.opens > 0);
-        self.target(id, open.and_then(|node| node.reused_for.as_ref()).map_or(uid, |guard| guard.0))
-    }
-
     /// How a request names an entry of a directory, and the worker for it.
-    pub fn child(&self, name: &Name, uid: u32) -> Result<(Target, usize), Errno> {
-        let target = self.target(name.0, uid)?.0.child(&name.1);
+    pub fn child(&self, name: &Name) -> Result<(Target, usize), Errno> {
+        let target = self.target(name.0)?.0.child(&name.1);
         let known = self.by_name.get(name).and_then(|id| self.nodes.get(id));
         Ok((target, known.map_or_else(|| self.default_worker(name), |node| node.worker)))
     }
@@ -265,28 +252,15 @@ impl Nodes {
     /// Counts a reference that the kernel is about to get, and returns the node's id. A new node is
     /// assigned to `worker`.
     pub fn add(&mut self, name: Name, entry: &Entry, worker: usize, caller: &Caller) -> u64 {
-        let uid = caller.credentials.uid;
-        let is_known = self.of_entry(entry).is_some();
         self.clock += 1;
-        if !is_known {
-            self.aliases.remove(&self.number_of(entry.attributes.inode));
-        } else if is_directory(&entry.attributes) {
-            self.follow_directory(name.0, entry, caller.pid);
-        }
-        let id = self.id_of(entry.attributes.inode);
-        let node = self.nodes.entry(id).or_default();
-        if !is_known {
-            let reused_for = (node.lookups > 0).then(|| Box::new((uid, now() + REUSE_GUARD)));
-            *node = Node {
-                lookups: node.lookups,
-                name: node.name.take(),
-                worker,
-                reused_for,
-                ..Node::default()
-            };
-        } else if node.reused_for.as_ref().is_some_and(|guard| guard.0 != uid) {
-            node.reused_for = None;
-        }
+        let id = match self.id_of(entry) {
+            Some(id) if is_directory(&entry.attributes) => {
+                self.follow_directory(id, name.0, entry, caller.pid)
+            }
+            Some(id) => id,
+            None => self.insert(entry, worker),
+        };
+        let node = self.nodes.get_mut(&id).expect("the node has just been found or made");
         node.lookups += 1;
         node.seen_at = self.clock;
         node.handle = (id != ROOT).then(|| entry.handle.clone());
@@ -294,26 +268,50 @@ impl Nodes {
         id
     }
 
-    /// Notes that the thread `pid` has found a known directory in `parent`, and gives the directory an
-    /// alias if the kernel cannot move it there.
-    fn follow_directory(&mut self, parent: u64, entry: &Entry, pid: u32) {
+    /// Makes a node for an entry, and returns its id. It is an alias if the usual id is taken.
+    fn insert(&mut self, entry: &Entry, worker: usize) -> u64 {
         let number = self.number_of(entry.attributes.inode);
+        let Some(other) = self.nodes.get(&number) else {
+            self.nodes.insert(number, Node { worker, ..Node::default() });
+            return number;
+        };
+        let namesake = other.handle.clone().map(Box::new);
+        self.insert_alias(entry, Node { worker, namesake, ..Node::default() })
+    }
 
-        let Some(node) = self.nodes.get_mut(&self.id_of(entry.attributes.inode)) else { return };
+    fn insert_alias(&mut self, entry: &Entry, node: Node) -> u64 {
+        // No file system comes near these inode numbers, and those of a tree are random.
+        let id = u64::MAX - self.clock;
+        let alias_of = Some(self.number_of(entry.attributes.inode));
+        self.nodes.insert(id, Node { alias_of, ..node });
+        self.aliases.insert(entry.handle.fid(), id);
+        id
+    }
+
+    /// Notes that the thread `pid` has found the directory `id` in `parent`. Returns that id, or a new
+    /// alias if the kernel cannot move the directory there.
+    fn follow_directory(&mut self, id: u64, parent: u64, entry: &Entry, pid: u32) -> u64 {
+        let Some(node) = self.nodes.get_mut(&id) else { return id };
         if node.moved_for.is_empty() && node.name.as_ref().is_some_and(|name| name.0 == parent) {
-            return;
+            return id;
         }
         let is_repeated = node.moved_for.contains(&pid);
         node.moved_for.push(pid);
-        let alias = Node { alias_of: Some(number), worker: node.worker, ..Node::default() };
+        let worker = node.worker;
         // Below a new alias, the call has used its one repetition already.
         if !is_repeated && self.lineage(parent).all(|above| self.shown_number(above) == above) {
-            return;
+            return id;
         }
-        // No file system comes near these inode numbers, and those of a tree are random.
-        let id = u64::MAX - self.clock;
-        self.nodes.insert(id, alias);
-        self.aliases.insert(number, id);
+        self.insert_alias(entry, Node { worker, ..Node::default() })
+    }
+
+    /// Notes whether the namesake of an alias still exists. If so, the alias shows its id as its
+    /// inode number, because programs would otherwise take the two for one file.
+    pub fn note_namesake(&mut self, id: u64, exists: bool) {
+        let Some(node) = self.nodes.get_mut(&id) else { return };
+        if node.namesake.take().is_some() && exists {
+            node.alias_of = Some(id);
+        }
     }
 
     /// Gives a node a newer handle of its file. The kernel never looks up a working directory again,
@@ -360,11 +358,11 @@ impl Nodes {
         node.lookups = node.lookups.saturating_sub(lookups);
         if node.lookups == 0 {
             self.set_name(id, None);
-            let number = self.shown_number(id);
-            if self.aliases.get(&number) == Some(&id) {
-                self.aliases.remove(&number);
+            let fid =
+                self.nodes.remove(&id).and_then(|node| node.handle).map(|handle| handle.fid());
+            if let Some(fid) = fid.filter(|fid| self.aliases.get(fid) == Some(&id)) {
+                self.aliases.remove(&fid);
             }
-            self.nodes.remove(&id);
         }
     }
 
@@ -393,7 +391,8 @@ impl Nodes {
 
     /// Like [`Self::has_changed`], for the file of an entry or else for its directory.
     pub fn is_outdated(&self, directory: u64, entry: Option<&Entry>, since: u64) -> bool {
-        self.has_changed(entry.map_or(directory, |entry| self.id_of(entry.attributes.inode)), since)
+        let id = entry.map_or(Some(directory), |entry| self.id_of(entry));
+        id.is_some_and(|id| self.has_changed(id, since))
     }
 
     /// The directory that the kernel last found under `name`.

@@ -36,11 +36,12 @@ impl Mount {
     /// Like [`Self::recent_attributes`], for a read or a seek, which needs only the size.
     pub fn recent_size(&self, id: u64) -> Option<(FileAttr, Duration)> {
         let mut nodes = lock(&self.nodes);
+        let number = nodes.shown_number(id);
         let node = nodes.get(id)?;
         let now = now();
         let is_held = node.validity.confirms_size(node.attributes.size, now);
         let ttl = node.validity.of_attributes(now).or(is_held.then_some(Duration::ZERO))?;
-        Some((to_kernel(id, &node.attributes, &self.callers), ttl))
+        Some((to_kernel(number, &node.attributes, &self.callers), ttl))
     }
 
     /// Stops the use of those attributes, here and in the kernel.

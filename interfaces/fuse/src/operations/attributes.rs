@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bb_client::{AttributeChanges, Entry, SetTime};
+use bb_client::{AttributeChanges, Entry, Place, SetTime};
 use bb_proto::meta::{Attributes, Space};
 use bb_runtime::boxed;
 use fuser::{Errno, FileAttr, FileHandle};
@@ -39,6 +39,11 @@ impl Call {
 
     pub async fn get_attributes(self, id: u64) -> Described {
         self.await_size(id).await?;
+        let namesake = lock(&self.mount.nodes).get(id).and_then(|node| node.namesake.clone());
+        if let Some(namesake) = namesake {
+            let found = boxed(|| self.client.lookup(Place::Handle(&namesake))).await;
+            lock(&self.mount.nodes).note_namesake(id, found.is_ok());
+        }
         let error = match self.client.lookup(self.target.place()).await {
             Ok(Entry { attributes, xattr_names, handle, .. }) => {
                 if is_directory(&attributes) {

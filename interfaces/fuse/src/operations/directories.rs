@@ -29,19 +29,14 @@ pub struct OpenDirectory {
 
 impl Call {
     pub async fn open_directory(self, id: u64) -> Result<FileHandle, Errno> {
-        let (uid, name) = (
-            self.caller.credentials.uid,
-            lock(&self.mount.nodes).get(id).and_then(|node| node.name.clone()),
-        );
+        let name = lock(&self.mount.nodes).get(id).and_then(|node| node.name.clone());
         if let Some(name) = name.as_ref().filter(|_| !self.mount.entry_timeout.is_zero()) {
             // The kernel's lookup may have come from its cache.
-            let (named, _) = lock(&self.mount.nodes).child(name, uid)?;
+            let (named, _) = lock(&self.mount.nodes).child(name)?;
             let found = self.client.lookup(named.place()).await.map_err(errno);
             let mut nodes = lock(&self.mount.nodes);
             let is_stale = match found {
-                Ok(entry) => {
-                    nodes.id_of(entry.attributes.inode) != id || nodes.of_entry(&entry).is_none()
-                }
+                Ok(entry) => nodes.id_of(&entry) != Some(id),
                 Err(error) => matches!(error, Errno::ENOENT | Errno::ESTALE),
             };
             if is_stale {

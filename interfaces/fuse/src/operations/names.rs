@@ -100,7 +100,8 @@ impl Call {
     pub(super) async fn with_buffered_writes(&self, entry: Entry) -> Result<Entry, Errno> {
         let other = {
             let nodes = lock(&self.mount.nodes);
-            let has_changed = nodes.has_changed(nodes.id_of(entry.attributes.inode), self.clock);
+            let has_changed =
+                nodes.id_of(&entry).is_some_and(|id| nodes.has_changed(id, self.clock));
             let worker = nodes.of_entry(&entry).map(|node| node.worker);
             worker.filter(|worker| has_changed && *worker != self.worker.index)
         };
@@ -110,8 +111,10 @@ impl Call {
             let client = worker.client_for(&caller);
             let mut entry = client.lookup(Place::Handle(&entry.handle)).await.map_err(errno)?;
             // The queue may be empty by the time that the first worker has this reply.
-            let id = lock(&mount.nodes).id_of(entry.attributes.inode);
-            entry.attributes.size = lock(&mount.early_writes).size(id, entry.attributes.size);
+            let id = lock(&mount.nodes).id_of(&entry);
+            if let Some(id) = id {
+                entry.attributes.size = lock(&mount.early_writes).size(id, entry.attributes.size);
+            }
             Ok(entry)
         });
         fetch.await
@@ -260,8 +263,7 @@ impl Call {
         names: Vec<Vec<u8>>,
         stamp: Stamp,
     ) -> Option<Entry> {
-        let (target, _) =
-            lock(&self.mount.nodes).target(directory, self.caller.credentials.uid).ok()?;
+        let (target, _) = lock(&self.mount.nodes).target(directory).ok()?;
         let entries = self.client.lookup_names(target.place(), &names).await.ok()?;
         let reader = self.caller.reader();
         lock(&self.mount.caches.listed).fill(&reader, &directory, names, entries, stamp)
@@ -289,7 +291,7 @@ impl Call {
     }
 
     fn other_target(&self, name: &Name) -> Result<Target, Errno> {
-        Ok(lock(&self.mount.nodes).child(name, self.caller.credentials.uid)?.0)
+        Ok(lock(&self.mount.nodes).child(name)?.0)
     }
 
     /// Gives the node `id`, which is the target, a further name.

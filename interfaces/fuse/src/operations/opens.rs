@@ -95,7 +95,11 @@ impl Call {
     pub(super) fn open_file_of(&self, id: u64) -> Option<Rc<File>> {
         let files = self.worker.files.borrow();
         let open = files.values().find(|open| open.node == id);
-        open.map(|open| open.file.clone()).or_else(|| self.worker.parked.file_of(id))
+        let parked = || {
+            let fid = lock(&self.mount.nodes).get(id)?.handle.as_ref()?.fid();
+            self.worker.parked.file_of(fid)
+        };
+        open.map(|open| open.file.clone()).or_else(parked)
     }
 
     /// Waits until a node's size counts the writes of other hosts, if this one has a writer.
@@ -116,9 +120,8 @@ impl Call {
     pub(super) async fn open_for_retry(&self, name: &Name) -> Option<Entry> {
         let flags = lock(&self.caller.thread.walk).repeated_open_of(name, now())?;
         let (file, entry) = self.open_target(self.target.clone(), flags, 0).await.ok()?;
-        let node = lock(&self.mount.nodes).id_of(entry.attributes.inode);
         let number = self.worker.new_handle();
-        self.park(Parked { node, number, file: Rc::new(file), held_until: None }, RETRY_TIME);
+        self.park(Parked { number, file: Rc::new(file), held_until: None }, RETRY_TIME);
         Some(entry)
     }
 
@@ -150,13 +153,13 @@ impl Call {
                 held_until.map_or(Learned::Nothing, |until| Learned::Held { until, open: number });
             return Ok(self.register(id, file, kernel_flags, consistency, learned));
         }
+        let inode = lock(&self.mount.nodes).shown_number(id);
         let (name, size, named) = {
             let mut nodes = lock(&self.mount.nodes);
             let node = nodes.get(id).ok_or(Errno::ESTALE)?;
             let (name, size) =
                 (node.name.clone(), (node.writers == 0).then_some(node.attributes.size));
-            let named =
-                name.as_ref().and_then(|name| nodes.child(name, self.caller.credentials.uid).ok());
+            let named = name.as_ref().and_then(|name| nodes.child(name).ok());
             (name, size, named.map(|(target, _)| target))
         };
         // By name first: that revalidates a cached lookup, and tells the server the directory.
@@ -179,7 +182,7 @@ impl Call {
             // A refusal can also come from another file that has taken the name.
             _ if must_match => Err(Errno::ESTALE),
             // The root of the tree may have been moved, and the handle would lead to the old file.
-            Err(Errno::ESTALE) if !is_retry && may_be_in_tree(id) => Err(Errno::ESTALE),
+            Err(Errno::ESTALE) if !is_retry && may_be_in_tree(inode) => Err(Errno::ESTALE),
             _ => self.open_by_handle(flags, kernel_flags & FMODE_EXEC != 0).await,
         };
         if let (Err(Errno::ESTALE), Some(name)) = (&opened, name) {

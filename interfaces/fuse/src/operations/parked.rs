@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_client::File;
+use bb_proto::Fid;
 use bb_proto::meta::WRITER_HOLD;
 use bb_runtime::Instant;
 use fuser::Errno;
@@ -16,7 +17,6 @@ use crate::mount::{SAME_CALL_TTL, lock, now};
 use crate::nodes::Name;
 
 pub struct Parked {
-    pub node: u64,
     /// A number that no other open has.
     pub number: u64,
     pub file: Rc<File>,
@@ -33,11 +33,11 @@ impl ParkedFiles {
         self.0.borrow_mut().remove(&thread)
     }
 
-    pub fn file_of(&self, node: u64) -> Option<Rc<File>> {
+    pub fn file_of(&self, fid: Fid) -> Option<Rc<File>> {
         self.0
             .borrow()
             .values()
-            .find(|parked| parked.node == node)
+            .find(|parked| parked.file.fid() == fid)
             .map(|parked| parked.file.clone())
     }
 
@@ -94,7 +94,7 @@ impl Call {
         {
             node.validity = Validity::Parked { until, open: number };
         }
-        let parked = Parked { node: id, number, file: Rc::new(file), held_until: Some(until) };
+        let parked = Parked { number, file: Rc::new(file), held_until: Some(until) };
         self.park(parked, WRITER_HOLD);
         // With a cached name, the open of a later call could get this file after a rename.
         let attributes_ttl = found.attributes_ttl.min(SAME_CALL_TTL);

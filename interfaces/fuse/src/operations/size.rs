@@ -92,6 +92,7 @@ impl FileCall {
             let _ = self.mount.invalidator.pages_and_size(id, pages, size).await;
         }
         let mut nodes = lock(&self.mount.nodes);
+        let number = nodes.shown_number(id);
         let node = nodes.get(id).ok_or(Errno::ESTALE)?;
         node.attributes.size = size;
         let mut attributes = node.attributes;
@@ -107,7 +108,7 @@ impl FileCall {
             && node.writers == 0
             && node.cached_opens == node.opens;
         let ttl = if is_asked_at_each_read { READER_SIZE_TTL } else { Duration::ZERO };
-        Ok((to_kernel(id, &attributes, &self.mount.callers), ttl))
+        Ok((to_kernel(number, &attributes, &self.mount.callers), ttl))
     }
 }
 

@@ -35,3 +35,23 @@ fn real_descriptor_of_a_reused_inode_number_survives_a_change_of_user() {
     // ext4 and XFS reuse a number at once, but Btrfs never does.
     println!("{reused} inode numbers were reused");
 }
+
+#[test]
+fn real_reused_inode_number_leaves_the_old_node_alone() {
+    if !can_mount() {
+        return;
+    }
+    let cluster = one_server();
+    let mount = TestMount::new(&cluster, &[]);
+    for round in 0..20 {
+        let old = format!("old{round}");
+        let new = format!("new{round}");
+        fs::create_dir(cluster.bfs().join(&old)).expect("creates");
+        let removed = fs::File::open(mount.join(&old)).expect("opens");
+        fs::remove_dir(cluster.bfs().join(&old)).expect("removes");
+        fs::create_dir(cluster.bfs().join(&new)).expect("creates");
+        let number = cluster.bfs().join(&new).metadata().expect("stat").ino();
+        assert_eq!(mount.join(&new).metadata().expect("stat").ino(), number);
+        removed.metadata().expect("the old directory still answers");
+    }
+}
