@@ -56,10 +56,15 @@ impl Claims {
         releases
     }
 
-    fn reclaim(&mut self, inode: &Inode) -> Reclaim {
+    fn reclaim(&mut self, inode: &Inode, now: Instant) -> Reclaim {
         let mut ranges: RangeSet = self.protected(inode);
         ranges.extend(self.usable.iter());
-        Reclaim { epoch: self.confirmed_epoch.0, ranges: to_wire(ranges.iter()) }
+        Reclaim {
+            epoch: self.confirmed_epoch.0,
+            ranges: to_wire(ranges.iter()),
+            silent_ms: u64::try_from(now.since(self.renewed_at).as_millis()).unwrap_or(u64::MAX),
+            is_whole: self.is_whole,
+        }
     }
 
     /// The next request, if one is due.
@@ -86,7 +91,7 @@ impl Claims {
             releases,
             wants: wants.iter().filter_map(to_want).collect(),
             ahead: to_wire(ahead.into_iter()),
-            reclaim: self.must_reclaim.then(|| self.reclaim(inode)),
+            reclaim: self.must_reclaim.then(|| self.reclaim(inode, now)),
             ..ClaimRequest::default()
         };
         Some(Exchange { request, wants })
@@ -105,8 +110,8 @@ impl Claims {
     fn start_afresh(&mut self) {
         self.is_due |= std::mem::take(&mut self.must_reclaim);
         self.withdraw(&WHOLE_FILE);
-        self.append_from = None;
-        self.recalled = RangeSet::default();
+        // The end of the file was shared. It is reclaimed only until its data is committed.
+        self.recalled = self.append_from.take().map(|from| from..u64::MAX).into_iter().collect();
     }
 }
 

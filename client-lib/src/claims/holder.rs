@@ -48,6 +48,8 @@ pub(super) struct Claims {
     pub must_reclaim: bool,
     /// The end of the term.
     pub valid_until: Instant,
+    /// When the last request that a primary has accepted was sent.
+    pub renewed_at: Instant,
     /// The newest truncate epoch in which the claims are known to be unbroken.
     pub confirmed_epoch: TruncateEpoch,
     /// The exclusive claims that new calls may use.
@@ -147,6 +149,7 @@ impl Holder {
             stamp: 0,
             must_reclaim: false,
             valid_until: Instant::ZERO,
+            renewed_at: Instant::ZERO,
             confirmed_epoch: TruncateEpoch(0),
             usable: RangeSet::default(),
             is_whole: false,
@@ -296,6 +299,7 @@ impl Claims {
     /// Starts a new term, for a request sent at `sent_at` that the primary has accepted.
     pub fn renew(&mut self, sent_at: Instant, epoch: TruncateEpoch) {
         self.valid_until = self.valid_until.max(sent_at + CLAIM_TERM);
+        self.renewed_at = self.renewed_at.max(sent_at);
         self.confirmed_epoch = self.confirmed_epoch.max(epoch);
     }
 

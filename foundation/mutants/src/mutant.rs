@@ -257,6 +257,8 @@ pub enum Mutant {
     TimeOutWhileSuspended,
     /// Invariant 27: a new primary takes a handover's list of holders for empty.
     ForgetFormerHolders,
+    /// Invariant 27: a new primary does not fence the holders that no handover has listed.
+    ForgetUnknownHolders,
     /// Invariant 27: a holder releases the bytes of a write that another thread has answered.
     IgnorePasses,
     /// Invariant 28: a file keeps its change number through a change.

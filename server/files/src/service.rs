@@ -66,7 +66,8 @@ pub struct FileService {
     /// Limits concurrent background tasks. When a grace period ends, thousands of deleted files may
     /// be due at once, and clients need the BFS too.
     pub(super) background_permits: Semaphore,
-    grace: Duration,
+    /// How long clients have to reclaim their opens, which is also the lease of a session.
+    pub(super) grace: Duration,
 }
 
 /// The open reply for a file up to this size includes its fragment map and inline data.
@@ -119,11 +120,10 @@ impl FileService {
     /// are discarded, because they may have been closed on another node.
     pub fn begin_grace(&self, served: &Partition) {
         let partition = served.id();
-        let since = served.tenure();
         let is_here = |fid| self.ctx.partition_of(fid, RegionIndex(0)) == partition;
         self.opens.remove_files(is_here);
         self.advisory.begin_grace(partition, is_here, self.ctx.rt.now());
-        self.claims.borrow_mut().begin_grace(partition, since, is_here, self.ctx.rt.now());
+        self.begin_claim_grace(served, is_here);
         self.ctx.shared.process_wide.handovers.note_served(partition);
         self.evictions.begin_grace(is_here, self.ctx.shared.tick());
         self.opens.begin_grace(self.ctx.rt.now() + self.grace);
@@ -276,7 +276,7 @@ impl FileService {
                 return Ok(response);
             }
             self.opens.remove(fid, open_id);
-            self.claims.borrow_mut().end_holder(partition.id(), fid, open_id);
+            self.claims.borrow_mut().end_holder(fid, open_id);
             if let Some(record) = self.record(&partition, fid) {
                 self.after_close(&partition, fid, &record);
             }

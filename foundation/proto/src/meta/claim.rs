@@ -84,6 +84,12 @@ pub struct Reclaim {
     /// The exclusive claims.
     #[prost(message, repeated, tag = "2")]
     pub ranges: Vec<ClaimRange>,
+    /// The time since a primary last renewed the claims, in milliseconds.
+    #[prost(uint64, tag = "3")]
+    pub silent_ms: u64,
+    /// The holder has the whole file, so no other can have buffered data.
+    #[prost(bool, tag = "4")]
+    pub is_whole: bool,
 }
 
 /// Releases, renews and requests claims. The primary replies at once.
@@ -199,6 +205,9 @@ pub struct FormerHolder {
     /// The sequence number of its latest request.
     #[prost(uint64, tag = "3")]
     pub sequence: u64,
+    /// Its claims are unbroken, whatever fences the file has had.
+    #[prost(bool, tag = "4")]
+    pub is_unbroken: bool,
 }
 
 /// All holders of a partition, from a primary that grants no further claim.
@@ -211,7 +220,10 @@ pub struct ClaimHandover {
     #[prost(message, repeated, tag = "2")]
     pub holders: Vec<FormerHolder>,
     /// The rest of the sender's own grace period, in which holders of an earlier primary that it
-    /// does not know may still reclaim. 0 if the list is complete.
+    /// does not know may still reclaim.
     #[prost(uint32, tag = "3")]
     pub incomplete_ms: u32,
+    /// No file can have a holder that the list lacks, not even one that is stopped.
+    #[prost(bool, tag = "4")]
+    pub is_complete: bool,
 }

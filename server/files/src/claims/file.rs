@@ -18,6 +18,9 @@ use super::holder::Holder;
 
 /// When a holder's term has ended for certain, although its clock may be slower.
 const TERM_END: Duration = CLAIM_TERM.saturating_add(Duration::from_millis(500));
+/// A new primary grants only reclaims for this long. The terms that its predecessor has granted
+/// end within that time, and a running holder finds the new primary.
+pub(super) const GRACE: Duration = CLAIM_TERM.saturating_add(Duration::from_secs(1));
 /// A want loses its turn unless it is repeated within this time. Its sender may have been stopped.
 const TURN_LIFETIME: Duration = Duration::from_millis(1_500);
 /// Without room for claims, a holder that has more than this must first release them all.
@@ -79,6 +82,8 @@ struct Appender {
 #[derive(Default)]
 pub(super) struct FileClaims {
     pub holders: BTreeMap<HolderId, Holder>,
+    /// The holders that [are absent](Holder::is_absent).
+    absent: BTreeSet<HolderId>,
     exclusive: ExclusiveClaims,
     readers: BTreeMap<HolderId, Range<u64>>,
     appenders: BTreeMap<HolderId, Appender>,
@@ -113,7 +118,7 @@ impl FileClaims {
         self.serial + 1
     }
 
-    fn holder(&mut self, id: HolderId) -> &mut Holder {
+    pub fn holder(&mut self, id: HolderId) -> &mut Holder {
         self.holders.get_mut(&id).expect("every claim and request has a holder")
     }
 
@@ -123,10 +128,28 @@ impl FileClaims {
         self.holders.insert(id, Holder::new(session, stamp, now));
     }
 
+    /// Enters a holder of a former primary, which has been silent since `seen_at` at the latest.
+    pub fn add_absent(&mut self, id: HolderId, seen_at: Instant) -> &mut Holder {
+        self.add_holder(id, SessionId(0), 0, seen_at);
+        self.absent.insert(id);
+        self.holder(id)
+    }
+
+    /// True if this primary has heard from a holder.
+    pub fn has_present_holder(&self) -> bool {
+        self.holders.len() > self.absent.len()
+    }
+
+    /// The holders that are known to exist.
+    pub fn known_holders(&self) -> impl Iterator<Item = &Holder> {
+        self.holders.iter().filter(|(id, _)| **id != HolderId::UNKNOWN).map(|(_, holder)| holder)
+    }
+
     pub fn remove_holder(&mut self, id: HolderId) {
         if !self.holders.contains_key(&id) {
             return;
         }
+        self.absent.remove(&id);
         self.exclusive.release_all(id);
         self.readers.remove(&id);
         self.appenders.remove(&id);
@@ -251,7 +274,7 @@ impl FileClaims {
             reply.tickets.push(if is_granted { 0 } else { ticket });
         }
         self.holder(id).is_waiting = reply.tickets.iter().any(|ticket| *ticket != 0);
-        if conditions.may_grant && !self.is_strict {
+        if conditions.may_grant && !self.is_strict && self.absent.is_empty() {
             self.grant_ahead(request, conditions, reply);
         }
         effects
@@ -339,15 +362,20 @@ impl FileClaims {
     ) -> BTreeSet<HolderId> {
         let mut blockers = self.recall_writers(need, &is_exempt);
         for id in blockers.clone() {
-            if !self.holders[&id].counts_as_dead(need.break_after, now) {
+            let seen_at = self.holders[&id].seen_at;
+            // Most files have no unknown holder, so their writers must not wait for a witness.
+            let is_dead = match id {
+                HolderId::UNKNOWN => now.since(seen_at) >= GRACE,
+                _ => self.holders[&id].counts_as_dead(need.break_after, now),
+            };
+            if !is_dead {
                 continue;
             }
-            let seen_at = self.holders[&id].seen_at;
             // Within its term, the holder would have adopted the fence's epoch without asking.
             if seen_at + TERM_END <= self.fenced_at || Mutant::BreakWithoutFence.is_active() {
                 self.remove_holder(id);
                 blockers.remove(&id);
-                effects.broken.push(id);
+                effects.broken.extend((id != HolderId::UNKNOWN).then_some(id));
             } else {
                 effects.needs_fence = true;
             }
@@ -371,7 +399,8 @@ impl FileClaims {
         let appenders = (need.mode != ClaimMode::Append).then_some(&self.appenders);
         let appenders = appenders.into_iter().flatten();
         let appenders = appenders.map(|(id, claim)| (*id, claim.from..u64::MAX, claim.serial));
-        let mut blockers = BTreeSet::new();
+        let mut blockers = self.absent.clone();
+        blockers.retain(|id| !is_exempt(*id, &self.holders[id]));
         for (id, range, serial) in exclusive.chain(appenders) {
             let holder = self.holders.get_mut(&id).expect("every claim has a holder");
             if serial >= need.before || !overlap(&range, &need.range) || is_exempt(id, holder) {

@@ -1,6 +1,7 @@
 //! Tells a partition's next primary which files have holders, so that the others need no grace
-//! period. If the list is lost, all files get that period, as after a crash. A primary that is in that
-//! period itself passes on only its rest, so that handovers in quick succession do not renew it.
+//! period and no fence. If the list is lost, all files get both, as after a crash. A primary that is
+//! in that period itself passes on only its rest, so that handovers in quick succession do not renew
+//! it.
 
 use std::time::Duration;
 

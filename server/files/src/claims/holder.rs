@@ -17,7 +17,10 @@ use super::HolderId;
 pub(super) struct Holder {
     /// The session of its latest request.
     pub session: SessionId,
+    /// 0 while it [is absent](Self::is_absent).
     pub stamp: u64,
+    /// False if it may still have data from broken claims.
+    pub is_unbroken: bool,
     /// The sequence number of its latest request.
     pub sequence: u64,
     /// When its claims were last renewed.
@@ -41,6 +44,7 @@ impl Holder {
         Self {
             session,
             stamp,
+            is_unbroken: true,
             sequence: 0,
             seen_at: now,
             presence: None,
@@ -50,6 +54,11 @@ impl Holder {
             has_news: false,
             news: Notify::new(),
         }
+    }
+
+    /// True for a holder of a former primary that has yet to reclaim. It may have any bytes.
+    pub const fn is_absent(&self) -> bool {
+        self.stamp == 0
     }
 
     pub fn note_request(&mut self, peer: &Peer, now: Instant) {

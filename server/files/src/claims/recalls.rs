@@ -9,6 +9,7 @@ use bb_proto::meta::{CLAIM_SILENCE, CLAIM_TERM, ClaimMode, FileOpen, WHOLE_FILE}
 use bb_proto::{Code, Failure, Fid, RegionIndex, Rights, SessionId};
 use bb_runtime::{Backoff, Instant};
 
+use super::HolderId;
 use super::file::{Effects, FileClaims, Need};
 use super::holder::Holder;
 use super::requests::writes_unclaimed;
@@ -59,6 +60,7 @@ impl FileService {
         self.claims.borrow_mut().begin_exclusion(fid);
         let exclusion = Exclusion { service: self, fid };
         if self.ctx.shared.map().has_format_19() && !Mutant::TruncateUnderClaims.is_active() {
+            self.claims.borrow_mut().enter_unknown_holders(partition.id(), fid);
             let is_clear = || {
                 self.recall_all(partition, fid, Recaller::Truncate(truncater))
                     && !self.claims.borrow().is_in_grace(partition.id(), fid, self.ctx.rt.now())
@@ -72,9 +74,10 @@ impl FileService {
     pub(crate) fn may_have_silent_holder(&self, partition: &Partition, fid: Fid) -> bool {
         let now = self.ctx.rt.now();
         let table = self.claims.borrow();
-        let is_silent = |holder: &Holder| now.since(holder.seen_at) >= RENEWAL_GAP_MAX;
+        let is_silent =
+            |holder: &Holder| holder.is_absent() || now.since(holder.seen_at) >= RENEWAL_GAP_MAX;
         table.is_in_grace(partition.id(), fid, now)
-            || table.get(fid).is_some_and(|file| file.holders.values().any(is_silent))
+            || table.get(fid).is_some_and(|file| file.known_holders().any(is_silent))
     }
 
     /// Makes a file's holders strict, if an open with these rights writes without claims. Returns
@@ -99,6 +102,9 @@ impl FileService {
     ) -> Result<bool, Failure> {
         let fid = Fid::from(open.fid);
         let rights = Rights(open.rights);
+        if writes_unclaimed(rights) {
+            self.claims.borrow_mut().enter_unknown_holders(partition.id(), fid);
+        }
         if let Some(ticket) = self.note_writer(fid, rights) {
             Box::pin(self.await_claims(partition, fid, ticket)).await?;
         } else if self.claims.borrow().get(fid).is_none() {
@@ -133,8 +139,10 @@ impl FileService {
         let is_clear = || {
             let now = self.ctx.rt.now();
             // That exempts every holder whose claims could be broken.
-            let is_exempt = |_, holder: &Holder| {
-                holder.session == reader || now.since(holder.seen_at) >= CLAIM_TERM
+            let is_exempt = |id, holder: &Holder| {
+                id == HolderId::UNKNOWN
+                    || holder.session == reader
+                    || now.since(holder.seen_at) >= CLAIM_TERM
             };
             let recall =
                 |file: &mut FileClaims| file.recall(&need, is_exempt, now, &mut Effects::default());

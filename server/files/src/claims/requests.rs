@@ -12,7 +12,7 @@ use bb_proto::meta::{
     CLAIM_RANGES_MAX, CLAIM_TERM, CLAIM_WANTS_MAX, ClaimMode, ClaimRange, ClaimReply, ClaimRequest,
     ClaimWatch, ClaimedSize, FileOpen, PCapability,
 };
-use bb_proto::{Capability, Code, Failure, Fid, RegionIndex, Rights, SessionId, TruncateEpoch};
+use bb_proto::{Capability, Code, Failure, Fid, Rights, SessionId};
 use bb_transport::Peer;
 
 use super::HolderId;
@@ -72,6 +72,7 @@ impl FileService {
         let session = SessionId(open.session);
         let is_alone = Rights(open.rights).allows(Rights::CLAIM.with(Rights::WRITE))
             && self.claims.borrow().get(fid).is_none()
+            && !self.claims.borrow().is_inherited(partition.id(), fid)
             && self.may_grant(partition, fid, record)
             && self.is_only_writer(fid, session)
             && !self.has_unclaimed_writer(fid)
@@ -99,9 +100,7 @@ impl FileService {
     /// Ends the holder that a close names, if any.
     pub(crate) fn end_holder_at_close(&self, capability: &Capability, holder: u64) {
         if holder != 0 && capability.rights.allows(Rights::CLAIM) {
-            let fid = capability.fid;
-            let partition = self.ctx.partition_of(fid, RegionIndex(0));
-            self.claims.borrow_mut().end_holder(partition, fid, holder);
+            self.claims.borrow_mut().end_holder(capability.fid, holder);
         }
     }
 
@@ -113,14 +112,13 @@ impl FileService {
     ) -> Result<ClaimReply, Failure> {
         let Capability { fid, session, .. } = self.check_holder(&request.capability, peer)?;
         check_request(request)?;
-        let has_claims = self.admit_claim(fid, session, peer, request)?;
         let id = HolderId(request.holder);
-        if request.stamp == 0 {
-            self.claims.borrow_mut().note_arrival(partition.id(), (fid, id), request.sequence);
-        }
-        if !has_claims {
+        // This precedes the admission, after which an absent holder no longer protects its bytes.
+        let is_broken = self.is_reclaim_broken(partition, fid, request)?;
+        if !self.admit_claim(fid, session, peer, request)? {
             return Ok(ClaimReply::default());
         }
+        self.claims.borrow_mut().enter_unknown_holders(partition.id(), fid);
         self.claims.borrow_mut().change(fid, |file| file.release(id, &request.releases));
         let record = self.record(partition, fid).filter(|record| !record.rare().dropping);
         let record = record.ok_or_else(stale)?;
@@ -137,14 +135,22 @@ impl FileService {
         let mut reply = ClaimReply {
             epoch: record.epoch.0,
             size: has_size.then_some(size),
-            is_broken: self.is_reclaim_broken(fid, &record, request),
+            is_broken,
             ..ClaimReply::default()
         };
         let mut table = self.claims.borrow_mut();
+        let is_late = !table.is_in_grace(partition.id(), fid, conditions.now);
         let effects = table.change(fid, |file| {
             file.is_strict = file.is_strict && self.has_unclaimed_writer(fid);
-            if let Some(reclaim) = request.reclaim.as_ref().filter(|_| !reply.is_broken) {
+            file.holder(id).is_unbroken = !is_broken;
+            if let Some(reclaim) = request.reclaim.as_ref().filter(|_| !is_broken) {
                 reply.granted = file.reclaim(id, &reclaim.ranges);
+                if reclaim.is_whole {
+                    file.remove_holder(HolderId::UNKNOWN);
+                } else if is_late && let Some(unknown) = file.holders.get_mut(&HolderId::UNKNOWN) {
+                    // The other ranks of a suspended job are about to continue too.
+                    unknown.seen_at = conditions.now;
+                }
             }
             let effects = file.decide(request, conditions, &mut reply);
             reply.is_strict = file.is_strict && !Mutant::BufferBesideUnclaimed.is_active();
@@ -179,7 +185,7 @@ impl FileService {
                 return Ok(false);
             }
             if request.stamp == 0 {
-                file.is_strict |= file.holders.is_empty() && self.has_unclaimed_writer(fid);
+                file.is_strict |= !file.has_present_holder() && self.has_unclaimed_writer(fid);
                 file.add_holder(id, session, self.new_stamp(), now);
             }
             let is_known = |stamp: u64| request.stamp == 0 || request.stamp == stamp;
@@ -193,15 +199,6 @@ impl FileService {
             // This request is the answer to any news.
             holder.has_news = false;
             Ok(true)
-        })
-    }
-
-    /// A fence does not name the holders that it stops, so it counts against every unknown one.
-    fn is_reclaim_broken(&self, fid: Fid, record: &FileRecord, request: &ClaimRequest) -> bool {
-        request.reclaim.as_ref().is_some_and(|reclaim| {
-            let is_fenced = record.may_be_fenced_after(TruncateEpoch(reclaim.epoch));
-            is_fenced && !Mutant::ForgetFence.is_active()
-                || self.claims.borrow().was_broken(fid, HolderId(request.holder))
         })
     }
 
@@ -245,6 +242,7 @@ fn check_request(request: &ClaimRequest) -> Result<(), Failure> {
             .wants
             .iter()
             .all(|want| has_bytes(&want.range) && ClaimMode::is_valid(want.mode))
+        && HolderId(request.holder) != HolderId::UNKNOWN
         && request.sequence != 0;
     if is_valid {
         return Ok(());

@@ -3,16 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use bb_proto::meta::{CLAIM_SILENCE, CLAIM_TERM, ClaimHandover, FormerHolder};
+use bb_mutants::Mutant;
+use bb_proto::meta::{CLAIM_SILENCE, ClaimHandover, FormerHolder};
 use bb_proto::{ConfigNumber, Fid, PartitionId, SessionId};
 use bb_runtime::Instant;
 
 use super::HolderId;
-use super::file::FileClaims;
+use super::file::{FileClaims, GRACE};
 
-/// A new primary grants only reclaims for this long. The terms that its predecessor has granted
-/// end within that time, and a running holder finds the new primary.
-const GRACE: Duration = CLAIM_TERM.saturating_add(Duration::from_secs(1));
 /// A new cluster's first primary has this tenure. No other has granted claims before it.
 const FIRST_TENURE: u64 = 2;
 /// The limits of [`FileClaims::weight`]. One unit takes about 100 bytes.
@@ -27,14 +25,13 @@ const BROKEN_MAX: usize = 4_096;
 
 /// The times of a partition that this shard serves.
 struct Tenure {
-    /// The end of the wait for the holders in `awaited`.
-    grace_until: Instant,
     /// The end of the wait for holders that are in no list, as after a crash. It concerns all files.
-    unknown_until: Instant,
+    grace_until: Instant,
     /// The files that were created during the grace period.
     new_files: BTreeSet<Fid>,
-    /// After a handover: the holders that have yet to reclaim, with their last sequence numbers.
-    awaited: BTreeMap<(Fid, HolderId), u64>,
+    /// The files that may have a stopped holder that is in no list. A file leaves this set when it
+    /// gets [`HolderId::UNKNOWN`] as a holder.
+    inherited: BTreeSet<Fid>,
     next_sweep: Instant,
 }
 
@@ -56,37 +53,62 @@ pub(crate) struct ClaimTable {
 
 impl ClaimTable {
     /// Starts the grace period of a newly served partition, whose files `is_here` selects. Its
-    /// tenure began with the configuration `since`.
+    /// tenure began with the configuration `since`, and the files in `recorded` have a record.
     pub fn begin_grace(
         &mut self,
         id: PartitionId,
         since: Option<u64>,
         is_here: impl Fn(Fid) -> bool,
+        recorded: impl Iterator<Item = Fid>,
         now: Instant,
     ) {
         self.remove_files(is_here);
         // In any configuration between the two, a primary may have granted more.
         let is_adjacent = |list: &ClaimHandover| list.config.checked_add(1) == since;
-        let entry =
-            |former: &FormerHolder| ((former.fid.into(), HolderId(former.holder)), former.sequence);
         let handover = self.handovers.remove(&id).filter(is_adjacent);
-        let unknown_for = match &handover {
+        let grace = match &handover {
             Some(list) => Duration::from_millis(list.incomplete_ms.into()).min(GRACE),
             None if since == Some(FIRST_TENURE) => Duration::ZERO,
             None => GRACE,
         };
+        let is_complete = handover.as_ref().is_some_and(|list| list.is_complete);
+        for former in handover.iter().flat_map(|list| &list.holders) {
+            self.change(former.fid.into(), |file| {
+                let holder = file.add_absent(HolderId(former.holder), now);
+                holder.sequence = former.sequence;
+                holder.is_unbroken = former.is_unbroken;
+            });
+        }
         let tenure = Tenure {
-            grace_until: now + GRACE,
-            unknown_until: now + unknown_for,
+            grace_until: now + grace,
             new_files: BTreeSet::new(),
-            awaited: handover.iter().flat_map(|list| &list.holders).map(entry).collect(),
+            inherited: if is_complete { BTreeSet::new() } else { recorded.collect() },
             next_sweep: now + SWEEP_INTERVAL,
         };
         self.tenures.insert(id, tenure);
     }
 
+    /// True if the file may have a holder of a former primary, for which it has no entry yet.
+    pub(super) fn is_inherited(&self, partition: PartitionId, fid: Fid) -> bool {
+        self.tenures.get(&partition).is_some_and(|tenure| tenure.inherited.contains(&fid))
+    }
+
+    /// Gives an inherited file its entry for unknown holders, which only a fence removes.
+    pub(super) fn enter_unknown_holders(&mut self, partition: PartitionId, fid: Fid) {
+        let Some(tenure) = self.tenures.get_mut(&partition) else { return };
+        let is_forgotten =
+            Mutant::ForgetUnknownHolders.is_active() || Mutant::ClaimDuringGrace.is_active();
+        if !tenure.inherited.remove(&fid) || is_forgotten {
+            return;
+        }
+        let grace_began = tenure.grace_until.since(Instant::ZERO).saturating_sub(GRACE);
+        self.change(fid, |file| {
+            _ = file.add_absent(HolderId::UNKNOWN, Instant::ZERO + grace_began);
+        });
+    }
+
     pub(super) fn note_handover(&mut self, partition: PartitionId, mut handover: ClaimHandover) {
-        if bb_mutants::Mutant::ForgetFormerHolders.is_active() {
+        if Mutant::ForgetFormerHolders.is_active() {
             handover.holders.clear();
             handover.incomplete_ms = 0;
         }
@@ -106,37 +128,22 @@ impl ClaimTable {
         now: Instant,
     ) -> Option<ClaimHandover> {
         let tenure = self.tenures.get(&partition)?;
-        let mut holders =
-            if now < tenure.grace_until { tenure.awaited.clone() } else { BTreeMap::new() };
+        let mut holders = Vec::new();
         for (fid, file) in self.files.iter().filter(|(fid, _)| is_here(**fid)) {
-            holders.extend(file.holders.iter().map(|(id, holder)| ((*fid, *id), holder.sequence)));
+            holders.extend(file.holders.iter().map(|(id, holder)| FormerHolder {
+                fid: (*fid).into(),
+                holder: id.0,
+                sequence: holder.sequence,
+                is_unbroken: holder.is_unbroken && !self.was_broken(*fid, *id),
+            }));
         }
-        let to_wire = |((fid, id), sequence): ((Fid, HolderId), u64)| FormerHolder {
-            fid: fid.into(),
-            holder: id.0,
-            sequence,
-        };
-        let incomplete_ms = tenure.unknown_until.since(now).as_micros().div_ceil(1_000);
+        let incomplete_ms = tenure.grace_until.since(now).as_micros().div_ceil(1_000);
         Some(ClaimHandover {
             config: config.0,
-            holders: holders.into_iter().map(to_wire).collect(),
+            holders,
             incomplete_ms: u32::try_from(incomplete_ms).unwrap_or(u32::MAX),
+            is_complete: tenure.inherited.is_empty(),
         })
-    }
-
-    /// Notes that a holder has given up or reclaimed what it had at the former primary, with a
-    /// request of this sequence number.
-    pub(super) fn note_arrival(
-        &mut self,
-        partition: PartitionId,
-        key: (Fid, HolderId),
-        sequence: u64,
-    ) {
-        let Some(Tenure { awaited, .. }) = self.tenures.get_mut(&partition) else { return };
-        if awaited.get(&key).is_some_and(|last| *last < sequence) {
-            awaited.remove(&key);
-            self.files.get_mut(&key.0).into_iter().for_each(|file| file.wake_waiting());
-        }
     }
 
     /// Exempts a file that has just been created from the grace period.
@@ -148,14 +155,12 @@ impl ClaimTable {
         }
     }
 
-    /// True if the file may have a holder that has yet to reclaim.
+    /// True if the file may have a running holder that is in no list, and has yet to reclaim.
     pub(super) fn is_in_grace(&self, partition: PartitionId, fid: Fid, now: Instant) -> bool {
         let Some(tenure) = self.tenures.get(&partition) else { return false };
-        let holders = (fid, HolderId(0))..=(fid, HolderId(u64::MAX));
         now < tenure.grace_until
             && !tenure.new_files.contains(&fid)
-            && (now < tenure.unknown_until || tenure.awaited.range(holders).next().is_some())
-            && !bb_mutants::Mutant::ClaimDuringGrace.is_active()
+            && !Mutant::ClaimDuringGrace.is_active()
     }
 
     pub(super) fn get(&self, fid: Fid) -> Option<&FileClaims> {
@@ -164,7 +169,7 @@ impl ClaimTable {
 
     /// True if another session has a holder of the file.
     pub fn has_other_holder(&self, fid: Fid, session: SessionId) -> bool {
-        self.get(fid).is_some_and(|file| file.holders.values().any(|held| held.session != session))
+        self.get(fid).is_some_and(|file| file.known_holders().any(|held| held.session != session))
     }
 
     /// Changes the claims on a file. Its entry exists for as long as it has a holder.
@@ -181,8 +186,7 @@ impl ClaimTable {
     }
 
     /// Ends a holder's claims, including any that it had at the former primary.
-    pub fn end_holder(&mut self, partition: PartitionId, fid: Fid, holder: u64) {
-        self.note_arrival(partition, (fid, HolderId(holder)), u64::MAX);
+    pub fn end_holder(&mut self, fid: Fid, holder: u64) {
         if self.files.contains_key(&fid) {
             self.change(fid, |file| file.remove_holder(HolderId(holder)));
         }

@@ -299,6 +299,12 @@ impl FileRecord {
             || history.iter().filter(is_later).any(Truncate::is_fence)
     }
 
+    /// True if the record was created after `epoch`, so that its history does not reach back to it.
+    pub fn is_newer_than(&self, epoch: TruncateEpoch) -> bool {
+        let later = self.rare().truncates.iter().filter(|truncate| truncate.epoch > epoch);
+        self.epoch.0 > epoch.0.saturating_add(later.count() as u64)
+    }
+
     /// False if the file has had no setuid or setgid bit since the record was created. A fence follows
     /// the chmod that sets one, and the open that finds one.
     pub fn may_be_set_id(&self) -> bool {

@@ -207,7 +207,7 @@ impl Job {
     }
 
     async fn step(&mut self, rank: usize) -> Outcome {
-        // A holder that is stopped through a failover keeps its data, but not its order.
+        // After a crash, a rank without claims would not wait for the others to be resumed.
         let is_calm = self.world.rt.now() >= self.whole_at;
         match self.world.draw(100) {
             0..22 => self.write(rank, self.offset(), self.len()).await?,

@@ -2,6 +2,7 @@
 
 mod concurrent;
 mod costs;
+mod former_holders;
 mod full_buffer;
 mod in_turn;
 mod readers;
@@ -191,7 +192,7 @@ async fn read(file: &File, offset: u64, len: usize) -> Result<Vec<u8>, String> {
 #[test]
 fn invariant_27_mutants_are_detected() {
     use bb_mutants::Mutant;
-    let detectors: [(Mutant, fn(u64) -> Outcome); 20] = [
+    let detectors: [(Mutant, fn(u64) -> Outcome); 21] = [
         (Mutant::ReleaseDirtyClaim, in_turn::run),
         (Mutant::ReleaseBeforeSize, in_turn::run),
         (Mutant::KeepMapAtGrant, in_turn::run),
@@ -209,6 +210,7 @@ fn invariant_27_mutants_are_detected() {
         (Mutant::ForgetFence, silent_holders::stop_a_writer),
         (Mutant::FenceWithoutSize, silent_holders::kill_a_job),
         (Mutant::ForgetFormerHolders, silent_holders::hand_over),
+        (Mutant::ForgetUnknownHolders, former_holders::overwrite_a_stopped_writer),
         (Mutant::TimeOutWhileSuspended, silent_holders::suspend_a_job),
         (Mutant::KeepChangeNumber, readers::follow_a_writer),
         (Mutant::ReportBeforeCommit, readers::follow_a_writer),

@@ -1,0 +1,67 @@
+//! The holders of former primaries. None of them may commit over bytes that another has got since.
+
+use std::time::Duration;
+
+use bb_mutants::Mutant;
+use bb_partition::Partition;
+use bb_partition::file::record::FileRecord;
+use bb_proto::meta::{ClaimRequest, Reclaim};
+use bb_proto::{Failure, Fid, TruncateEpoch};
+
+use super::HolderId;
+use crate::service::{FileService, stale};
+
+impl FileService {
+    /// Starts to await the holders of a newly served partition, whose files `is_here` selects.
+    pub(crate) fn begin_claim_grace(&self, served: &Partition, is_here: impl Fn(Fid) -> bool) {
+        // Before that format, no file has a holder, and the replicas cannot apply a fence.
+        let has_claims = self.ctx.shared.map().has_format_19();
+        let state = served.state();
+        let recorded = state.files.iter().filter(|_| has_claims).map(|(fid, _)| fid);
+        let now = self.ctx.rt.now();
+        self.claims.borrow_mut().begin_grace(served.id(), served.tenure(), is_here, recorded, now);
+    }
+
+    /// True if the request reclaims bytes that another holder may have written since.
+    pub(super) fn is_reclaim_broken(
+        &self,
+        partition: &Partition,
+        fid: Fid,
+        request: &ClaimRequest,
+    ) -> Result<bool, Failure> {
+        let Some(reclaim) = &request.reclaim else { return Ok(false) };
+        let record = self.live_record(partition, fid).ok_or_else(stale)?;
+        let id = HolderId(request.holder);
+        let table = self.claims.borrow();
+        if table.was_broken(fid, id) {
+            return Ok(true);
+        }
+        let known = table.get(fid).and_then(|file| file.holders.get(&id));
+        if known.is_some_and(|holder| holder.is_unbroken) || Mutant::ForgetFence.is_active() {
+            return Ok(false);
+        }
+        // A fence does not name the holders that it stops, so it counts against every unknown one.
+        // So does the eviction of a record, which may have had a fence.
+        let epoch = TruncateEpoch(reclaim.epoch);
+        Ok(record.may_be_fenced_after(epoch)
+            || record.is_newer_than(epoch) && !self.is_untouched(partition, fid, &record, reclaim))
+    }
+
+    /// For a record that is newer than a holder's claims: true if the file has no change that the
+    /// holder could undo.
+    fn is_untouched(
+        &self,
+        partition: &Partition,
+        fid: Fid,
+        record: &FileRecord,
+        reclaim: &Reclaim,
+    ) -> bool {
+        let is_empty = record.size == 0 && !record.was_truncated();
+        // The holder's open would have kept the old record for that long, so a crash has lost it
+        // before it was durable. This primary has made the new one, and has granted nothing.
+        let was_never_logged = Duration::from_millis(reclaim.silent_ms) < self.grace
+            && !self.may_be_reclaimed(fid)
+            && self.claims.borrow().is_in_grace(partition.id(), fid, self.ctx.rt.now());
+        is_empty || was_never_logged
+    }
+}
