@@ -18,6 +18,7 @@ use bb_client::config::{excerpt, instance};
 use bb_hosted::host_file::own_name;
 use bb_staging::error::{Error, Result, cannot, invalid};
 use bb_staging::events;
+use bb_staging::paths::mounts::{PRIVATE, is_buffered};
 use bb_staging::text::shown;
 use serde::Serialize;
 
@@ -29,8 +30,6 @@ const STATE: &str = "state.json";
 const CONTROL: &str = "control.lock";
 const QUEUE: &str = "has-transfers";
 const OWNERS: &str = "owners.lock";
-/// The servers' directory in the backing directory.
-const PRIVATE: &str = ".burstbay";
 /// The prefix of a directory that is being removed.
 const REMOVED: &str = ".removed-";
 /// An agent on another host counts as dead after this long without a sign of life.
@@ -195,11 +194,6 @@ impl Instance {
         fill().inspect_err(|_| remove_tree(&draft.path))
     }
 
-    /// Whether `directory` is the backing directory of any cluster.
-    pub fn is_buffered(directory: &Path) -> bool {
-        directory.join(PRIVATE).exists()
-    }
-
     /// The user's running instance that has this backing directory.
     pub fn buffering(backing: &Path) -> Option<Self> {
         let instance = Self { path: fs::read_link(backing.join(PRIVATE).join("instance")).ok()? };
@@ -224,7 +218,7 @@ impl Instance {
             }
             created => created.map_err(cannot("create", &private))?,
         }
-        if let Some(outer) = backing.ancestors().skip(1).find(|above| Self::is_buffered(above)) {
+        if let Some(outer) = backing.ancestors().skip(1).find(|above| is_buffered(above)) {
             events::warning(format_args!(
                 "another cluster buffers {}; the instance sees only the data that it has synced",
                 shown(outer)

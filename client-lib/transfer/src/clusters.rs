@@ -145,7 +145,7 @@ impl<'a> Clusters<'a> {
     /// while the site's cluster is down.
     pub(crate) fn owner_of(&self, local: &Path) -> Option<ClusterName> {
         let real = mounts::existing_ancestor(local.as_os_str())?;
-        let backing = real.ancestors().find(|directory| Instance::is_buffered(directory));
+        let backing = real.ancestors().find(|directory| mounts::is_buffered(directory));
         if let Some(instance) = backing.and_then(Instance::buffering) {
             return Some(name_of(&instance));
         }

@@ -5,13 +5,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use bb_hosted::paths::strip_ime_prefix;
-use bb_instances::directory::Instance;
 use bb_staging::in_place::{self, Copied, CopyOptions, Request};
 use bb_staging::paths::syntax::exact;
 use bb_staging::paths::{Effect, Resolver};
 use bb_staging::session::Session;
 use bb_staging::store::location::{Location, means_directory};
-use bb_staging::text::shown;
 use clap::Args;
 use serde::Serialize;
 use serde_json::json;
@@ -203,10 +201,7 @@ async fn execute(
     let mut sources = Vec::new();
     for operand in &plan.sources {
         match operand {
-            Operand::Local(path) => {
-                warn_of_other_cluster(resolver, path);
-                sources.push(Location::Local(path.clone()));
-            }
+            Operand::Local(path) => sources.push(Location::Local(path.clone())),
             Operand::Buffer(text) => match resolver.existing(text.as_bytes()).await {
                 Ok(paths) => sources.extend(paths.into_iter().map(Location::Buffer)),
                 Err(error) => session.report_error(error),
@@ -231,17 +226,6 @@ async fn execute(
         options: plan.options,
     };
     in_place::run(session, &request).await
-}
-
-/// A copy has one connection, so it reads the backing file system of another cluster directly.
-fn warn_of_other_cluster(resolver: &Resolver<'_>, path: &Path) {
-    let is_buffered = |real: PathBuf| real.ancestors().any(Instance::is_buffered);
-    if resolver.local(path).is_none() && path.canonicalize().is_ok_and(is_buffered) {
-        report::warning(format_args!(
-            "another cluster buffers '{}'; only `bbctl transfer` also copies its unsynced data",
-            shown(path)
-        ));
-    }
 }
 
 fn summarize(session: &Session, copied: Copied) {

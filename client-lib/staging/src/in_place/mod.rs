@@ -1,6 +1,7 @@
 //! The copy of `bbctl cp`, which writes each file under its final name. This module finds the
 //! destination of each source, and `policy` writes the entries.
 
+mod current;
 mod file;
 mod links;
 mod overlap;
@@ -77,6 +78,7 @@ enum Directory {
 struct Copy<'a> {
     /// The connection to the cluster.
     pub session: &'a Session,
+    resolver: Resolver<'a>,
     /// The copy options.
     pub options: CopyOptions,
     /// The progress bar.
@@ -140,6 +142,7 @@ pub fn run<'a>(
     boxed(|| async move {
         let copy = Copy {
             session,
+            resolver: Resolver::new(session, Effect::Harmless),
             options: plan.options,
             progress: events::listener().meter("copy"),
             memory: Semaphore::new(file::BUFFERS_BYTES_MAX),
@@ -187,13 +190,15 @@ impl Copy<'_> {
             let why = format!("target '{}' is not a directory", target.display());
             return Err(Error::new(libc::ENOTDIR, why).at(target.as_bytes()));
         }
-        let resolver = Resolver::new(self.session, Effect::Harmless);
         let mut current = Vec::new();
         for source in sources {
-            current.push(self.current_version(&resolver, source).await);
+            match self.current_version(source).await {
+                Ok(version) => current.push((source, version)),
+                Err(error) => self.report_error(error),
+            }
         }
         let mut trees = Vec::new();
-        for (named, source) in sources.iter().zip(&current) {
+        for (named, source) in &current {
             let Some(destination) = self.destination_of(named, &target, into).await else {
                 continue;
             };
@@ -221,25 +226,6 @@ impl Copy<'_> {
             && self.name_slots.free() == NAMESPACE_REQUESTS_MAX as u64;
         check(are_slots_free, "no entry is still being copied")?;
         check(self.hard_links.get() <= self.files.get(), "each hard link counts as a file")
-    }
-
-    /// A local path on the backing file system lacks the data that only the buffer has, so the
-    /// copy reads it through the buffer.
-    async fn current_version(&self, resolver: &Resolver<'_>, source: &Location) -> Location {
-        let Location::Local(local) = source else { return source.clone() };
-        let Some(mounted) = resolver.local(local).filter(|found| found.is_backing) else {
-            return source.clone();
-        };
-        if self.options.dereference && local.is_dir() {
-            let shown = source.display();
-            events::warning(format_args!("-L reads '{shown}' directly, without its unsynced data"));
-            return source.clone();
-        }
-        match self.session.client.stat(&mounted.path).await {
-            // A link or another mount leads out of the backing file system.
-            Err(error) if matches!(error.errno(), libc::EXDEV | libc::ENOENT) => source.clone(),
-            _ => Location::Buffer(mounted.path),
-        }
     }
 
     /// Counts bytes of the sources as copied.

@@ -89,6 +89,12 @@ impl<'t> Policy for InPlace<'t> {
             return Directory::Failed;
         }
         let _slot = self.copy.name_slots.acquire(1).await;
+        if self.copy.options.dereference
+            && let Err(error) = self.copy.current_version(&item.source()).await
+        {
+            self.copy.report_error(error);
+            return Directory::Failed;
+        }
         let mode = item.entry.node.attributes.map_or(0o755, |facts| facts.mode);
         let state =
             self.copy.create_directory(&item.destination(), mode, item.follows_destination()).await;
@@ -193,7 +199,15 @@ impl Copy<'_> {
             Directory::Created => ExistingLink::Refuse,
             _ => ExistingLink::Replace,
         };
-        file::copy(self, &item.source(), &to, facts, existing).await?;
+        let mut from = item.source();
+        let mut facts = *facts;
+        // With -L, any file of a local walk may be on a backing file system.
+        if self.options.dereference && matches!(from, Location::Local(_)) {
+            from = self.current_version(&from).await?;
+            let found = store::stat(self.session, &from, true).await;
+            facts = found.map_err(|why| from.error("cannot stat", why))?.1;
+        }
+        file::copy(self, &from, &to, &facts, existing).await?;
         *copy = Some(to);
         Ok(())
     }

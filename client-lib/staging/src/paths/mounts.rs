@@ -17,6 +17,14 @@ use crate::store::location::join;
 /// The kernel's limit for the value of an extended attribute.
 const XATTR_BYTES_MAX: usize = 64 << 10;
 
+/// The servers' directory in the backing directory.
+pub const PRIVATE: &str = ".burstbay";
+
+/// Whether `directory` is the backing directory of any cluster.
+pub fn is_buffered(directory: &Path) -> bool {
+    directory.join(PRIVATE).exists()
+}
+
 /// A mount of `bbfs`, or a bind mount of a part of one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BufferMount {

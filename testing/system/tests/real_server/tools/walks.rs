@@ -59,3 +59,29 @@ fn real_cp_and_rm_handle_trees_of_several_batches() {
     assert_eq!(counts(&["rm", "-r", "/tree"]), [FIFOS + 3, 7]);
     assert!(!at("tree").exists());
 }
+
+#[test]
+fn real_cp_reads_a_backing_path_through_its_buffer_or_fails() {
+    let cluster = TestCluster::started(single(64));
+    let input = cluster.path("input");
+    fs::write(&input, "unsynced").expect("a file");
+    cluster.bbctl_ok(&["mkdir", "bb:/run"]);
+    cluster.bbctl_ok(&["cp", input.to_str().expect("UTF-8"), "bb:/run/result"]);
+    let linking = cluster.path("linking");
+    fs::create_dir(&linking).expect("a directory");
+    symlink(cluster.bfs().join("run"), linking.join("run")).expect("a link");
+    let from = linking.to_str().expect("UTF-8");
+    cluster.bbctl_ok(&["cp", "-rL", from, "bb:/copy"]);
+    assert_eq!(cluster.bbctl_ok(&["cat", "bb:/copy/run/result"]), "unsynced");
+
+    let other = TestCluster::started(single(64));
+    assert_exits(&other.bbctl(&["cp", "-rL", from, "bb:/copy"]), 1, "another cluster");
+    let result = cluster.bfs().join("run/result").display().to_string();
+    assert_exits(&other.bbctl(&["cp", &result, "bb:/result"]), 1, "another cluster");
+    assert!(!other.bfs().join("result").exists());
+
+    cluster.bbctl_ok(&["mkdir", "bb:/tree"]);
+    cluster.bbctl_ok(&["tree", "write-back", "bb:/tree"]);
+    let tree = cluster.bfs().join("tree").display().to_string();
+    assert_exits(&cluster.bbctl(&["cp", "-rL", &tree, "bb:/new"]), 1, "write-back tree");
+}
