@@ -388,7 +388,8 @@ async fn torn_log(world: &Rc<World>) -> Result<(), String> {
     const FRAGMENTS: usize = 400;
     world.first().log_disk.set_rates(FaultRates { slow_ppm: 1_000_000, ..FaultRates::default() });
     for _ in 0..ROUNDS {
-        let process = connect(world, 8 << 20).await?;
+        // The open waits for the holders that the file may have had before the power cut.
+        let process = connect_with_timeout(world, 8 << 20, LONG_TIMEOUT).await?;
         let file = create(&process).await?;
         for at in (0..FRAGMENTS).map(|n| n * 64) {
             file.pwrite(&[byte_of(at); 16], at as u64).await.map_err(text)?;
