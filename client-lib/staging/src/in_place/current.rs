@@ -1,8 +1,6 @@
 //! Finds the current version of a local source. A path on a backing file system lacks the data that
 //! only its buffer has, so the copy reads it through the buffer, or fails.
 
-use std::path::PathBuf;
-
 use bb_client::Place;
 
 use super::Copy;
@@ -17,7 +15,7 @@ impl Copy<'_> {
         let refusal = |why: &str| source.error("cannot copy", Error::new(libc::EXDEV, why));
         let Some(mounted) = self.resolver.local(local) else {
             // A copy has one connection.
-            if local.canonicalize().is_ok_and(|real: PathBuf| real.ancestors().any(is_buffered)) {
+            if local.canonicalize().is_ok_and(|real| real.ancestors().any(is_buffered)) {
                 return Err(refusal(
                     "another cluster may have unsynced data of it; use its path under that \
                      cluster's mount, or `bbctl transfer`",
@@ -28,16 +26,22 @@ impl Copy<'_> {
         if !mounted.is_backing {
             return Ok(source.clone());
         }
+        let client = &self.session.client;
+        let found = client.stat(&mounted.path).await;
+        // A link or another mount leads out of the backing file system.
+        if found.is_err_and(|error| matches!(error.errno(), libc::EXDEV | libc::ENOENT)) {
+            return Ok(source.clone());
+        }
         // Only a local walk follows links. It asks again for each entry.
-        let is_walked_locally = self.options.dereference && local.is_dir();
-        match self.session.client.lookup(Place::Path(&mounted.path)).await {
-            // A link or another mount leads out of the backing file system.
-            Err(error) if matches!(error.errno(), libc::EXDEV | libc::ENOENT) => Ok(source.clone()),
-            Ok(entry) if is_walked_locally && entry.handle.tree().is_some() => {
+        if !self.options.dereference || !local.is_dir() {
+            return Ok(Location::Buffer(mounted.path));
+        }
+        match client.is_in_tree(Place::Path(&mounted.path)).await {
+            Ok(false) => Ok(source.clone()),
+            Ok(true) => {
                 Err(refusal("-L would miss the new files of its write-back tree; omit that option"))
             }
-            Ok(_) if is_walked_locally => Ok(source.clone()),
-            _ => Ok(Location::Buffer(mounted.path)),
+            Err(error) => Err(source.error("cannot stat", error.into())),
         }
     }
 }
