@@ -1,5 +1,5 @@
-"""Opens a private file as root, and becomes another user. Arguments: the interface, the file, and the
-C library. It prints a line when it is ready for the server's restart."""
+"""Opens a private file as root, and becomes another user. Arguments: the interface, the file, and
+the C library. It prints a line when it is ready for the server's restart."""
 
 import ctypes
 import errno
