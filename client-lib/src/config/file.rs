@@ -60,9 +60,17 @@ pub fn read(named: &str, defaults: &[&str]) -> Result<Contents, ConfigError> {
 fn keep_security(ime: &mut Contents, site_path: &str) -> Result<(), ConfigError> {
     let Some(text) = text(site_path)? else { return Ok(()) };
     let mut site = contents(site_path, &text)?;
+    // If bb.conf is silent, it asks for the secure defaults.
+    let is_open = site.values.get("auth").is_some_and(|(text, _)| is_one_of(text, &["none"]));
+    ime.values.retain(|name, (text, _)| match *name {
+        "auth" => !is_one_of(text, &["none"]),
+        "encryption" => is_open || !is_one_of(text, &["off", "preferred"]),
+        "server_uid" => false,
+        _ => true,
+    });
     for (name, weak_values) in SECURITY {
         let strength = |value: &str| {
-            let is_value = |weak: &&str| weak.eq_ignore_ascii_case(value.trim());
+            let is_value = |weak: &&str| is_one_of(value, &[weak]);
             weak_values.iter().position(is_value).unwrap_or(weak_values.len())
         };
         let Some(of_site) = site.values.remove(name).filter(|(text, _)| !text.is_empty()) else {
@@ -73,6 +81,10 @@ fn keep_security(ime: &mut Contents, site_path: &str) -> Result<(), ConfigError>
         }
     }
     Ok(())
+}
+
+fn is_one_of(text: &str, values: &[&str]) -> bool {
+    values.iter().any(|value| value.eq_ignore_ascii_case(text.trim()))
 }
 
 /// The text of a file, or `None` if the file does not exist.
@@ -176,6 +188,11 @@ mod tests {
             ("encryption: required;", "encryption = 'preferred'", "encryption", "required"),
             ("server_key_file: /a;", "server_key_file = '/b'", "server_key_file", "/b"),
             ("", "servers = 'a'", "servers", ""),
+            ("auth: none;", "", "auth", ""),
+            ("auth: none;", "[auth]\nmethod = 'munge'", "auth", ""),
+            ("encryption: off;", "auth = 'auto'", "encryption", ""),
+            ("encryption: off;", "auth = 'none'", "encryption", "off"),
+            ("server_uid: 5;", "", "server_uid", ""),
         ] {
             assert_eq!(effective(of_ime, of_site, name).as_deref(), Ok(expected), "{of_site}");
         }
@@ -183,7 +200,9 @@ mod tests {
         std::fs::write(&server_key, "").expect("a file");
         assert_eq!(effective("", "", "server_key_file"), Ok(server_key));
         assert_eq!(effective("", "[auth]\nmethod = 'none'", "auth").as_deref(), Ok("none"));
-        assert!(effective("", "auht = 'munge'", "auth").is_err());
+        for invalid in ["auht = 'munge'", "[auth]\nmethod = 'nnone'", "[auth]\nmethd = 'none'"] {
+            assert!(effective("", invalid, "auth").is_err(), "{invalid}");
+        }
     }
 
     #[global_allocator]

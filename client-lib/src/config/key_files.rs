@@ -82,8 +82,13 @@ impl Config {
             return Ok(None);
         }
         if mode == Mode::None || self.text("encryption") == "off" {
-            let text = "the setting conflicts with auth = \"none\" and with encryption = \"off\"";
-            return invalid("server_key_file", text);
+            let weak = if mode == Mode::None { "auth = \"none\"" } else { "encryption = \"off\"" };
+            let key = self.text("server_key_file");
+            let text = format!(
+                "{key} identifies the servers, which conflicts with {weak}; `bbctl settings` shows \
+                 where that is set"
+            );
+            return invalid("server_key_file", &text);
         }
         Ok(Some(KeyFile::Server(path("server_key_file"))))
     }

@@ -33,7 +33,8 @@ pub struct Assigned {
 }
 
 /// # Errors
-/// A message without the file's name, if the table `[client]` has an unknown key.
+/// A message without the file's name, if the table `[client]` has an unknown key, or the method
+/// in `[auth]` is misspelt.
 pub fn assign(document: &Document) -> Result<Assigned, String> {
     let mut known = BTreeMap::new();
     let (mut unknown, mut warnings) = (Vec::new(), Vec::new());
@@ -55,6 +56,7 @@ pub fn assign(document: &Document) -> Result<Assigned, String> {
     }
     let mut values: BTreeMap<_, _> =
         known.into_iter().map(|(name, entry)| (name, (entry.value.clone(), entry.line))).collect();
+    check_method(document)?;
     add_server_values(document, &mut values);
     let implied_key = implied_key(document);
     unknown.sort_by_key(|entry| entry.line);
@@ -115,6 +117,25 @@ fn keys_in(section: &str) -> impl Iterator<Item = (&'static str, &'static Defini
 fn server_entry<'a>(document: &'a Document, section: &str, key: &str) -> Option<&'a Entry> {
     let mut entries = document.entries.iter().filter(|_| document.has_tables);
     entries.find(|entry| entry.section == section && entry.key == key)
+}
+
+/// A client reads `method` under `[auth]`, and no server may be there to report a mistake in it.
+fn check_method(document: &Document) -> Result<(), String> {
+    let is_auth = |entry: &&Entry| document.has_tables && entry.section == "auth";
+    for Entry { key, value, line, .. } in document.entries.iter().filter(is_auth) {
+        let is_method = |name: &&str| name.eq_ignore_ascii_case(value.trim());
+        if key == "method" && !["munge", "key", "none"].iter().any(is_method) {
+            let value = excerpt(value);
+            return Err(format!("line {line}: method: '{value}' is not munge, key or none"));
+        }
+        if key != "method" && nearest(key, ["method"], |_| 2).is_some() {
+            let key = excerpt(key);
+            return Err(format!(
+                "line {line}: unknown key '{key}' in [auth]; did you mean 'method'?"
+            ));
+        }
+    }
+    Ok(())
 }
 
 fn implied_key(document: &Document) -> Option<(String, usize)> {

@@ -118,7 +118,8 @@ pub enum Tool {
     Export(Export),
     /// Receive traces on a socket, and show a live summary.
     ///
-    /// The socket has no authentication or encryption. A bare port is one of the loopback address.
+    /// It admits only your own programs, but does not encrypt. A bare port is one of the loopback
+    /// address.
     Listen(Listen),
     /// Record where the extents of files lie on their devices (also named llfie)
     Extents(Extents),
