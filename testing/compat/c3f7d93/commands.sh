@@ -8,8 +8,7 @@ set -eu
 PATH=$(realpath "$1"):$PATH
 cd "$2"
 work=$PWD first=$3 second=$4 witness=$5
-# The script has taken the step in CHANGELOG.md for a cluster without authentication.
-export BB_AUTH=none BB_SERVERS="$first"
+export BB_SERVERS="$first"
 pids=
 trap 'for pid in $pids; do kill -s KILL "$pid" 2>/dev/null || true; done; wait' EXIT
 trap 'exit 1' INT TERM
@@ -110,7 +109,6 @@ CONFIG
 joiner() {
     printf '[node]\nlisten = "%s"\nbuffers = "64MiB"\n%s\n' "$2" "$3"
     printf '[log]\npath = "%s"\nsize = "64MiB"\n%s\n' "$work/$1-log" "$4"
-    printf '[auth]\nmethod = "none"\n'
     printf '[bfs]\npath = "%s"\n[cluster]\njoin = ["%s"]\n' "$work/bfs" "$first"
 }
 joiner second "$second" 'restart = false' "[[device]]

@@ -84,7 +84,12 @@ fn real_rust_program_of_c3f7d93_works() {
 #[test]
 fn real_shell_script_of_c3f7d93_works() {
     let (bbd, directory) = (bbd(), temporary_directory());
+    // Its cluster has no authentication, so it takes the upgrade step of CHANGELOG.md for that.
+    let original = std::fs::read_to_string(fixture("commands.sh")).expect("reads");
+    let upgraded = directory.path().join("commands.sh");
+    let text = original.replace("printf '[bfs]", r#"printf '[auth]\nmethod = "none"\n[bfs]"#);
+    std::fs::write(&upgraded, text).expect("writes");
     let mut script = Command::new("sh");
-    script.arg(fixture("commands.sh")).arg(bbd.parent().expect("a directory"));
+    script.env("BB_AUTH", "none").arg(upgraded).arg(bbd.parent().expect("a directory"));
     run(script.arg(directory.path()).args(free_addresses(3).expect("free ports")));
 }
