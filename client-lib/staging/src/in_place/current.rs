@@ -1,12 +1,21 @@
 //! Finds the current version of a local source. A path on a backing file system lacks the data that
 //! only its buffer has, so the copy reads it through the buffer, or fails.
 
-use bb_client::Place;
+use bb_client::{Client, Place};
+use bb_proto::tree::TreeMode;
 
 use super::Copy;
 use crate::error::Error;
 use crate::paths::mounts::is_buffered;
 use crate::store::location::Location;
+
+/// True for the root of a write-back tree, and for a directory in one.
+async fn is_written_back(client: &Client, directory: &[u8]) -> bb_client::Result<bool> {
+    match client.tree_at(directory).await {
+        Ok(tree) => Ok(tree.mode() == TreeMode::WriteBack),
+        Err(_) => client.is_in_tree(Place::Path(directory)).await,
+    }
+}
 
 impl Copy<'_> {
     /// The location from which `source` must be read.
@@ -36,7 +45,7 @@ impl Copy<'_> {
         if !self.options.dereference || !local.is_dir() {
             return Ok(Location::Buffer(mounted.path));
         }
-        match client.is_in_tree(Place::Path(&mounted.path)).await {
+        match is_written_back(client, &mounted.path).await {
             Ok(false) => Ok(source.clone()),
             Ok(true) => {
                 Err(refusal("-L would miss the new files of its write-back tree; omit that option"))
