@@ -35,7 +35,7 @@ impl Default for Auth {
 pub(crate) struct Prepared {
     /// The `[auth]` table of `bb.conf`.
     pub table: String,
-    _munge: Option<Arc<Munge>>,
+    pub munge: Option<Arc<Munge>>,
 }
 
 impl Auth {
@@ -51,15 +51,15 @@ impl Auth {
                 let munge = shared_munge()?;
                 export("BB_MUNGE_SOCKET", &munge.socket());
                 let socket = format!("munge_socket = {}\n", quoted(&munge.socket()));
-                Ok(Prepared { table: table("munge") + &socket, _munge: Some(munge) })
+                Ok(Prepared { table: table("munge") + &socket, munge: Some(munge) })
             }
             Self::Key => {
                 export("BB_KEY_FILE", &key);
-                Ok(Prepared { table: table("key"), _munge: None })
+                Ok(Prepared { table: table("key"), munge: None })
             }
             Self::None => {
                 export("BB_AUTH", Path::new("none"));
-                Ok(Prepared { table: table("none"), _munge: None })
+                Ok(Prepared { table: table("none"), munge: None })
             }
         }
     }

@@ -94,7 +94,10 @@ impl LocalCluster {
     /// Writes every `bb.conf` with another method, and creates the cluster key if it is missing. The
     /// servers use the method from their next start.
     pub fn set_auth(&mut self, auth: Auth) -> Result<()> {
-        self.auth = auth.prepare(self.directory.path())?;
+        let mut prepared = auth.prepare(self.directory.path())?;
+        // Running clients know the socket of that munged, so it must outlast another method.
+        prepared.munge = prepared.munge.or(self.auth.munge.take());
+        self.auth = prepared;
         let key = self.directory.path().join(KEY_FILE);
         if auth != Auth::None && !key.exists() {
             write_secret(&key, 32)?;
