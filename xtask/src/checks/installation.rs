@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use bb_testkit::{ClusterSpec, LocalCluster, Mount, ServerSpec, tie_to_parent};
+use bb_testkit::{Auth, ClusterSpec, LocalCluster, Mount, ServerSpec, tie_to_parent};
 
 use crate::Outcome;
 use crate::cargo::{command, output, root, target_directory};
@@ -92,6 +92,8 @@ fn check(parts: Parts, build: Build) -> Outcome {
     }
     let mut spec = ClusterSpec::new(&prefix.join("bin"), directory.path(), vec![server; 3]);
     spec.partitions = Some(8);
+    // The host's libmunge needs the host's glibc.
+    spec.auth = Auth::Key;
     let mut cluster = LocalCluster::create(spec)?;
     cluster.bootstrap()?;
     cluster.wait_until_balanced(120)?;
