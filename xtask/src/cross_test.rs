@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use bb_testkit::{ClusterSpec, LocalCluster, ServerSpec, tie_to_parent};
+use bb_testkit::{Auth, ClusterSpec, LocalCluster, ServerSpec, tie_to_parent};
 
 use crate::Outcome;
 use crate::architecture::Architecture;
@@ -80,6 +80,8 @@ pub fn run(arguments: &Arguments) -> Outcome {
         let servers = vec![ServerSpec::on_files(64 << 20, 1, 256 << 20); 4];
         let mut spec = ClusterSpec::new(&native, directory.path(), servers);
         spec.partitions = Some(8);
+        // The host has no libmunge for the other architecture.
+        spec.auth = Auth::Key;
         let mut cluster = LocalCluster::create(spec)?;
         cluster.bootstrap()?;
         cluster.wait_until_balanced(120)?;
