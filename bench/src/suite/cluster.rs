@@ -170,7 +170,9 @@ impl Cluster {
             automatic: false,
             ..ClusterSpec::new(programs, &place.folder(name)?, servers)
         })?;
-        let (work, configuration) = (local.bfs().join("work"), local.directory().join("ime.conf"));
+        let work = local.bfs().join("work");
+        // Under the name ime.conf, the host's own bb.conf would keep the encryption on.
+        let configuration = local.directory().join("bench.conf");
         let security = if is_plain { "    encryption: off;\n" } else { "" };
         let text = format!(
             "ime_bfs {{\n    mount_point: {};\n}}\nclient {{\n    servers: {};\n    \

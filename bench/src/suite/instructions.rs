@@ -9,7 +9,7 @@ use bb_testkit::ServerSpec;
 
 use super::callgrind::{self, InstructionCounts};
 use super::clock;
-use super::cluster::{Cluster, Dimensions, Geometry, NO_SLOWDOWN};
+use super::cluster::{Cluster, Dimensions, Geometry, NO_SLOWDOWN, Surroundings};
 use super::load::{Loader, Work, run_ranks};
 use super::options::Options;
 use super::output;
@@ -214,7 +214,9 @@ impl<'a> Counter<'a> {
         };
         output::progress(&format!("bench: {name}: formatting and starting {servers} servers"));
         let under_tool = |server| ServerSpec { run_wrapper: tool.clone(), ..server };
-        let cluster = Cluster::start_with(&under_tool, workdir, programs, name, shape)?;
+        // The cipher would hide a change of the other code. `--encryption` measures it.
+        let around = Surroundings { is_plain: true, bfs: None };
+        let cluster = Cluster::start_at(around, &under_tool, workdir, programs, name, shape)?;
         for number in 0..rules {
             let (scope, name) =
                 (["user", "job", "node", "path"][number as usize % 4], 70_000 + number);

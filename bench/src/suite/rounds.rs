@@ -16,7 +16,7 @@ use super::reference_run::Reference;
 use super::sample::{ClusterUsage, Sample};
 use super::stores::{self, Store};
 use super::system::{Kind, System};
-use super::systems::{MOUNT, REFERENCE, Systems};
+use super::systems::{MOUNT, PLAIN_MOUNT, REFERENCE, Systems};
 use super::validation::{Claim, disagreements, violations};
 use super::workloads::{Benchmark, RECORD, Ranks, Scope, Unit};
 use crate::limits::{self, Limits};
@@ -609,7 +609,7 @@ fn drop_page_cache(system: &System) {
         Kind::Plain | Kind::Direct => drop_cached_files(Path::new(&system.path)),
         Kind::Burstbay(cluster) => {
             drop_cached_files(Path::new(cluster.work.trim_start_matches("ime://")));
-            if system.name == MOUNT {
+            if [MOUNT, PLAIN_MOUNT].contains(&system.name.as_str()) {
                 drop_cached_files(Path::new(&system.path));
             }
         }
