@@ -23,7 +23,6 @@ use crate::connection::rpc::Rpc;
 use crate::connection::session::{Session, SessionEnd};
 use crate::directory_cache::DirectoryCache;
 use crate::error::{Error, Result};
-use crate::file::changes::ChangeQueries;
 use crate::file::evicted_inodes::EvictedInodes;
 use crate::file::inode::Inode;
 use crate::locks::Locks;
@@ -90,7 +89,6 @@ pub(crate) struct Inner {
     pub name_hints: NameHints,
     pub locks: Locks,
     pub holders: Holders,
-    pub change_queries: ChangeQueries,
     pub trees: CacheUser,
     /// Only a mount has one.
     pub directories: OnceCell<DirectoryCache>,
@@ -175,7 +173,6 @@ impl Client {
             name_hints: NameHints::default(),
             locks: Locks::default(),
             holders: Holders::default(),
-            change_queries: ChangeQueries::default(),
             trees: CacheUser::new(),
             directories: OnceCell::new(),
             namespace_requests: Cell::new(0),

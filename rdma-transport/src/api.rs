@@ -241,6 +241,15 @@ impl Peer {
         Self { connection, role, host, proven: None, presence: Presence::default() }
     }
 
+    /// Names the peer's host, and its user if that is proven, for a log.
+    pub fn describe(&self) -> String {
+        let host = self.host.escape_debug();
+        self.proven.map_or_else(
+            || format!("host {host}"),
+            |user| format!("user {} on host {host}", user.uid),
+        )
+    }
+
     /// The user to charge for a request. Of authenticated clients, only root may name another user,
     /// because a mount acts for others.
     #[inline]

@@ -12,12 +12,15 @@ use bb_proto::meta::{
 use bb_proto::{RangeSet, TruncateEpoch};
 use bb_runtime::Instant;
 
-use super::holder::{Claims, Holder, Phase, Want, broken_claim};
+use super::holder::{Claims, Holder, Need, Phase, Want, broken_claim};
 use crate::error::Error;
 use crate::file::inode::Inode;
 
 /// A refused want is repeated at this interval, even without news. That keeps its turn.
 const REPEAT_INTERVAL: Duration = Duration::from_millis(500);
+/// A read-only call fails if a writer is stopped, and its client has been waiting for this long. The
+/// ranks of a suspended job do not all continue at once.
+const READER_PATIENCE: Duration = Duration::from_secs(3);
 /// The used claims are released after this many grants.
 const BATCH_GRANTS: usize = 512;
 
@@ -69,10 +72,17 @@ impl Claims {
 
     /// The next request, if one is due.
     pub fn next_exchange(&mut self, inode: &Inode, now: Instant) -> Option<Exchange> {
+        // The new primary keeps writers from the pages only until it has heard from this holder.
+        if self.must_reclaim && self.pages.has_shared() {
+            return None;
+        }
         let releases = self.take_releases(inode);
+        self.is_due |= self.paused_until.take_if(|until| *until <= now).is_some();
         // A reclaim goes alone, because its reply may show that earlier data must be discarded.
         let is_active = self.phase == Phase::Active && !self.must_reclaim;
-        let wants = self.wants.iter().filter(|want| is_active || want.mode.is_none());
+        let is_paused = |need: &Need| need.is_read_only && self.paused_until.is_some();
+        let may_send = |need: &Need| need.mode.is_none() || is_active && !is_paused(need);
+        let wants = self.wants.iter().filter(|want| may_send(&want.need));
         let wants: Vec<_> = wants.take(CLAIM_WANTS_MAX).cloned().collect();
         let ahead = if is_active { std::mem::take(&mut self.ahead) } else { Vec::new() };
         let is_due = std::mem::take(&mut self.is_due)
@@ -83,8 +93,13 @@ impl Claims {
         }
         self.asked_at = Some(now);
         let to_want = |want: &Rc<Want>| {
-            let range = want.range.clone().into();
-            Some(ClaimWant { mode: want.mode?.into(), range, ticket: want.ticket.get() })
+            Some(ClaimWant {
+                mode: want.need.mode?.into(),
+                range: want.need.range.clone().into(),
+                ticket: want.ticket.get(),
+                is_read_only: want.need.is_read_only,
+                is_for_pages: want.need.is_for_pages,
+            })
         };
         let request = ClaimRequest {
             stamp: self.stamp,
@@ -119,7 +134,7 @@ impl Exchange {
     /// Applies the reply to the attempt that was sent at `sent_at`. Returns true if a want was
     /// refused.
     pub fn apply(
-        self,
+        &self,
         reply: &ClaimReply,
         holder: &Rc<Holder>,
         inode: &Inode,
@@ -141,6 +156,9 @@ impl Exchange {
         if reply.is_broken && (has_write || !inode.is_flushed()) {
             claims.phase = Phase::Broken;
             inode.fail(broken_claim());
+        } else if reply.is_broken && !claims.pages.is_empty() {
+            // Data is lost only if a page turns out to be dirty.
+            claims.phase = Phase::Broken;
         }
         if let Some(known) = reply.size {
             let state = FileState { epoch: known.epoch, size: known.size, ..FileState::default() };
@@ -150,14 +168,17 @@ impl Exchange {
         let has_gained = !reply.granted.is_empty() || reply.tickets.contains(&0);
         if has_gained && !Mutant::KeepMapAtGrant.is_active() {
             inode.maps.borrow_mut().invalidate();
-            claims.version = self.request.sequence;
         }
         // The grants are not usable before the reply's recalls have been applied.
         claims.close_gate();
         reply.granted.iter().for_each(|range| claims.add_exclusive(range.bytes()));
-        claims.read = reply.read.map(|range| range.bytes()).or(claims.read.take());
+        claims.read.extend(reply.read.iter().map(ClaimRange::bytes));
         claims.append_from = reply.append_from.or(claims.append_from);
-        claims.is_strict = reply.is_strict;
+        claims.is_strict = reply.is_strict || !reply.keeps_all_reads;
+        if reply.pause_us > 0 {
+            claims.paused_until =
+                Some(holder.rt.now() + Duration::from_micros(reply.pause_us.into()));
+        }
         claims.stamp = reply.stamp;
         let is_refused = self.answer(reply, holder, &mut claims);
         claims.apply_recalls(&reply.recalled);
@@ -170,16 +191,20 @@ impl Exchange {
         let mut tickets = reply.tickets.iter().copied();
         let mut is_refused = false;
         for want in &self.wants {
-            let ticket = want.mode.map_or(0, |_| tickets.next().unwrap_or(u64::MAX));
+            let ticket = want.need.mode.map_or(0, |_| tickets.next().unwrap_or(u64::MAX));
             want.ticket.set(ticket);
             is_refused |= ticket != 0;
             // A close that has begun meanwhile ends the claims.
-            let may_use = want.mode.is_none() || claims.phase == Phase::Active;
+            let may_use = want.need.mode.is_none() || claims.phase == Phase::Active;
             let position = claims.wants.iter().position(|other| Rc::ptr_eq(other, want));
             let Some(position) = position.filter(|_| ticket == 0 && may_use) else { continue };
             claims.wants.remove(position);
-            let range = match want.mode {
-                Some(ClaimMode::Write) => Some(want.range.clone()),
+            let range = match want.need.mode {
+                Some(mode) if want.need.is_for_pages => {
+                    claims.add_pages(&want.need.range, mode == ClaimMode::Write, holder.rt.now());
+                    None
+                }
+                Some(ClaimMode::Write) => Some(want.need.range.clone()),
                 Some(ClaimMode::Append) => claims.append_from.map(|from| from..u64::MAX),
                 _ => None,
             };
@@ -187,6 +212,36 @@ impl Exchange {
         }
         holder.answered.notify_all();
         is_refused
+    }
+
+    /// Fails the refused read-only calls, if a stopped writer has kept the client waiting too long.
+    pub fn give_up(&self, reply: &ClaimReply, holder: &Holder, waited: Duration) {
+        let Some(writer) = reply.stopped_writer.as_ref().filter(|_| waited >= READER_PATIENCE)
+        else {
+            return;
+        };
+        let detail = format!(
+            "cannot read the file: a writer ({writer}) has buffered data of it, and is stopped or \
+             unreachable; continue or end that program"
+        );
+        let is_failed = |want: &Rc<Want>| want.need.is_read_only && self.has(want);
+        fail_wants(holder, is_failed, &Error::errno_of(libc::EIO, &detail));
+    }
+
+    /// Lets the calls go ahead without claims. A primary of protocol 21 refuses read-only holders.
+    pub fn waive(&self, holder: &Rc<Holder>, inode: &Inode) {
+        let now = holder.rt.now();
+        inode.maps.borrow_mut().invalidate();
+        inode.size_requested_at.set(Instant::ZERO);
+        let mut claims = holder.claims.borrow_mut();
+        claims.is_strict = true;
+        claims.renew(now, TruncateEpoch(0));
+        let reply = ClaimReply { tickets: vec![0; self.wants.len()], ..ClaimReply::default() };
+        self.answer(&reply, holder, &mut claims);
+    }
+
+    fn has(&self, want: &Rc<Want>) -> bool {
+        self.wants.iter().any(|own| Rc::ptr_eq(own, want))
     }
 
     /// Keeps the releases of a request that got no reply for the next one.
@@ -199,12 +254,13 @@ impl Exchange {
     /// Fails the calls that wait for this request. All calls wait for a reclaim, although it goes
     /// without their wants.
     pub fn fail(&self, holder: &Holder, error: &Error) {
-        let is_failed = |want: &mut Rc<Want>| {
-            self.request.reclaim.is_some() || self.wants.iter().any(|own| Rc::ptr_eq(own, want))
-        };
-        for want in holder.claims.borrow_mut().wants.extract_if(.., is_failed) {
-            want.outcome.replace(Some(Err(error.clone())));
-        }
-        holder.answered.notify_all();
+        fail_wants(holder, |want| self.request.reclaim.is_some() || self.has(want), error);
     }
+}
+
+fn fail_wants(holder: &Holder, is_failed: impl Fn(&Rc<Want>) -> bool, error: &Error) {
+    for want in holder.claims.borrow_mut().wants.extract_if(.., |want| is_failed(want)) {
+        want.outcome.replace(Some(Err(error.clone())));
+    }
+    holder.answered.notify_all();
 }

@@ -47,6 +47,12 @@ impl WriteGate {
         Some(WritePass { gate: self.clone(), range: range.clone() })
     }
 
+    /// Like [`Self::pass`], even if the gate is closed or lacks the bytes.
+    pub(super) fn force_pass(&self, range: &Range<u64>) -> WritePass {
+        self.state().passes.push_back(range.clone());
+        WritePass { gate: self.clone(), range: range.clone() }
+    }
+
     pub(super) fn set_open(&self, is_open: bool) {
         self.state().is_open = is_open;
     }

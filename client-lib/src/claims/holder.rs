@@ -10,18 +10,20 @@ use bb_proto::{Capability, RangeSet, TruncateEpoch};
 use bb_runtime::sync::Notify;
 use bb_runtime::{Instant, Rt};
 
-use super::gate::WriteGate;
+use super::gate::{WriteGate, WritePass};
+use super::pages::Pages;
 use crate::error::{Error, Result};
-use crate::file::inode::Inode;
+use crate::file::inode::{Inode, InodeOpen};
 
 /// The phases of a holder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
     /// It serves the file's calls.
     Active,
-    /// The last open is being closed, which ends the claims. New calls wait for the next holder.
+    /// The last writer is being closed, which ends the claims. New calls wait for the next holder.
     Closing,
-    /// That close has failed, but may still end the claims. They protect the data that is left.
+    /// That close has failed, or the primary has forgotten a reader. The holder ends when its data
+    /// and its pages are gone.
     Draining,
     /// Its claims were broken. It ends when the data that it buffered has been discarded.
     Broken,
@@ -29,11 +31,25 @@ pub(super) enum Phase {
     Ended,
 }
 
-/// A call that waits for a reply of the primary.
-pub(super) struct Want {
+/// The part of a [`bb_proto::meta::ClaimWant`] that a call chooses.
+#[derive(Clone)]
+pub(super) struct Need {
     /// `None` for a commit, which needs only the confirmation that the claims are unbroken.
     pub mode: Option<ClaimMode>,
     pub range: Range<u64>,
+    pub is_read_only: bool,
+    pub is_for_pages: bool,
+}
+
+impl Need {
+    pub fn of(opened: &InodeOpen, mode: ClaimMode, range: Range<u64>) -> Self {
+        Self { mode: Some(mode), range, is_read_only: opened.is_read_only(), is_for_pages: false }
+    }
+}
+
+/// A call that waits for a reply of the primary.
+pub(super) struct Want {
+    pub need: Need,
     pub ticket: Cell<u64>,
     /// A write or an append gets its hold with the reply, so that a recall cannot come first.
     pub outcome: RefCell<Option<Result<Option<Hold>>>>,
@@ -42,6 +58,8 @@ pub(super) struct Want {
 /// The state of a [`Holder`].
 pub(super) struct Claims {
     pub phase: Phase,
+    /// False while only read-only opens have used it. It then protects no data.
+    pub may_write: bool,
     /// The primary's stamp, or 0 while it does not know the holder.
     pub stamp: u64,
     /// True from the rejection of a stamp until the reply to the reclaim.
@@ -58,13 +76,13 @@ pub(super) struct Claims {
     pub is_whole: bool,
     /// Made at its first use, and kept equal to `usable`.
     pub gate: Option<WriteGate>,
-    /// Changes with each reply that may show the writes of another client.
-    pub version: u64,
     /// The written part of them, which is released in batches.
     pub used: RangeSet,
     /// The number of ranges that were granted since the last batch.
     pub grant_count: usize,
-    pub read: Option<Range<u64>>,
+    /// The shared claims that new calls may use.
+    pub read: RangeSet,
+    pub pages: Pages,
     pub append_from: Option<u64>,
     /// The bytes that the primary has asked for, and has yet to be told about.
     pub recalled: RangeSet,
@@ -81,11 +99,17 @@ pub(super) struct Claims {
     pub is_due: bool,
     /// When the last request was sent.
     pub asked_at: Option<Instant>,
+    /// See [`bb_proto::meta::ClaimReply::pause_us`].
+    pub paused_until: Option<Instant>,
     pub used_at: Instant,
     /// See [`bb_proto::meta::ClaimReply::is_strict`].
     pub is_strict: bool,
-    /// True once the tasks that talk to the primary have been started.
+    /// True while its own task talks to the primary.
     pub is_served: bool,
+    /// True while it is in a watch of many readers, or waits for the next one.
+    pub is_parked: bool,
+    /// True if that watch has reported a recall.
+    pub has_news: bool,
     pub is_writing_back: bool,
 }
 
@@ -146,6 +170,7 @@ impl Holder {
     pub(super) fn new(id: u64, rt: &Rt, capability: Capability) -> Rc<Self> {
         let claims = Claims {
             phase: Phase::Active,
+            may_write: false,
             stamp: 0,
             must_reclaim: false,
             valid_until: Instant::ZERO,
@@ -154,10 +179,10 @@ impl Holder {
             usable: RangeSet::default(),
             is_whole: false,
             gate: None,
-            version: 0,
             used: RangeSet::default(),
             grant_count: 0,
-            read: None,
+            read: RangeSet::default(),
+            pages: Pages::default(),
             append_from: None,
             recalled: RangeSet::default(),
             releases_all: false,
@@ -167,9 +192,12 @@ impl Holder {
             ahead: Vec::new(),
             is_due: false,
             asked_at: None,
+            paused_until: None,
             used_at: rt.cached_now(),
             is_strict: false,
             is_served: false,
+            is_parked: false,
+            has_news: false,
             is_writing_back: false,
         };
         Rc::new(Self {
@@ -223,10 +251,7 @@ impl Holder {
         let mut claims = self.claims.borrow_mut();
         // Any write beyond the size decides whether these bytes exist.
         let range = if range.end > size { range.start.min(size)..u64::MAX } else { range.clone() };
-        let includes = |read: &Range<u64>| read.start <= range.start && range.end <= read.end;
-        claims.begin_use(self.rt.now())
-            && !claims.is_strict
-            && (claims.is_exclusive(&range) || claims.read.as_ref().is_some_and(includes))
+        claims.begin_use(self.rt.now()) && claims.is_readable(&range)
     }
 
     /// Whether data may be committed in `epoch`. A break needs a longer silence than a term, so any
@@ -239,7 +264,10 @@ impl Holder {
         if epoch > claims.confirmed_epoch && self.rt.now() < claims.valid_until {
             claims.confirmed_epoch = epoch;
         }
-        if epoch <= claims.confirmed_epoch || Mutant::CommitUnconfirmed.is_active() {
+        if epoch <= claims.confirmed_epoch
+            || !claims.may_write
+            || Mutant::CommitUnconfirmed.is_active()
+        {
             return Standing::Confirmed;
         }
         Standing::Unconfirmed
@@ -251,7 +279,7 @@ impl Holder {
         let may_open = !claims.is_strict
             && claims.phase == Phase::Active
             && self.rt.cached_now() < claims.valid_until;
-        let gate = claims.gate.get_or_insert_with(|| WriteGate::new(claims.usable.clone()));
+        let gate = claims.gate();
         gate.set_open(may_open);
         gate.clone()
     }
@@ -273,10 +301,19 @@ impl Holder {
 
 impl Claims {
     /// Returns true if a call may use the claims now.
-    fn begin_use(&mut self, now: Instant) -> bool {
+    pub fn begin_use(&mut self, now: Instant) -> bool {
         self.used_at = now;
         self.phase == Phase::Active
             && (now < self.valid_until || Mutant::IgnoreClaimTerm.is_active())
+    }
+
+    fn gate(&mut self) -> &WriteGate {
+        self.gate.get_or_insert_with(|| WriteGate::new(self.usable.clone()))
+    }
+
+    /// Lets a write of `range` go ahead of a recall. The caller knows that it is still claimed.
+    pub fn force_pass(&mut self, range: &Range<u64>) -> WritePass {
+        self.gate().force_pass(range)
     }
 
     pub fn close_gate(&self) {
@@ -292,8 +329,12 @@ impl Claims {
         self.has_pass(|_| true)
     }
 
-    fn is_exclusive(&self, range: &Range<u64>) -> bool {
+    pub fn is_exclusive(&self, range: &Range<u64>) -> bool {
         self.is_whole || self.usable.contains(range)
+    }
+
+    pub fn is_readable(&self, range: &Range<u64>) -> bool {
+        !self.is_strict && (self.is_exclusive(range) || self.read.contains(range))
     }
 
     /// Starts a new term, for a request sent at `sent_at` that the primary has accepted.
@@ -308,8 +349,12 @@ impl Claims {
         self.close_gate();
         self.stamp = 0;
         self.valid_until = Instant::ZERO;
-        self.must_reclaim = true;
+        self.pages.outdate(&WHOLE_FILE);
+        self.must_reclaim = self.may_write;
         self.is_due = true;
+        if !self.may_write && self.phase == Phase::Active {
+            self.phase = Phase::Draining;
+        }
     }
 
     /// Stops new calls from using `range`.
@@ -318,7 +363,8 @@ impl Claims {
         self.is_whole = false;
         self.usable.remove(range);
         self.used.remove(range);
-        self.read.take_if(|read| read.start < range.end && range.start < read.end);
+        self.read.remove(range);
+        self.pages.outdate(range);
     }
 
     /// Takes note of a recall. Another writer is near, so all claims that protect no data go too.
@@ -330,15 +376,18 @@ impl Claims {
         }
     }
 
-    /// The bytes that must stay claimed: those of uncommitted data, and the last one of a size that
-    /// the primary lacks.
+    /// The bytes that must stay claimed: those of cached pages and of uncommitted data, and the last
+    /// one of a size that the primary lacks.
     pub fn protected(&mut self, inode: &Inode) -> RangeSet {
         let mut protected: RangeSet = self.holds.iter().cloned().collect();
+        if !Mutant::ReleaseCachedPages.is_active() {
+            protected.extend(self.pages.ranges());
+        }
         // A new pass could otherwise get bytes that the caller is about to release.
         if let Some(gate) = self.gate.as_ref().filter(|_| !Mutant::IgnorePasses.is_active()) {
             gate.close_into(&mut protected);
         }
-        if Mutant::ReleaseDirtyClaim.is_active() {
+        if !self.may_write || Mutant::ReleaseDirtyClaim.is_active() {
             return protected;
         }
         if let Some(open) = &*inode.open_group.borrow() {
@@ -367,12 +416,14 @@ impl Claims {
     /// True if nothing depends on the claims.
     pub fn is_unneeded(&self, inode: &Inode) -> bool {
         self.close_gate();
+        let is_committed =
+            inode.is_flushed() && (unreported_end(inode) == 0 || self.phase != Phase::Active);
         // In the other phases, the calls that wait need the next holder.
         self.holds.is_empty()
             && !self.has_passes()
+            && self.pages.is_empty()
             && (self.wants.is_empty() || self.phase != Phase::Active)
-            && inode.is_flushed()
-            && (unreported_end(inode) == 0 || self.phase != Phase::Active)
+            && (is_committed || !self.may_write)
     }
 
     /// Enters a claim on the whole file, or on a part of it.

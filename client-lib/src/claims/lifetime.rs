@@ -32,11 +32,16 @@ impl Closing {
         };
         let is_named = holder.id == opened.open_id.get();
         let mut claims = holder.claims.borrow_mut();
-        let ends = claims.phase == Phase::Active
-            && opened.claims()
-            && !inode.opens.borrow().iter().any(|open| open.claims() && !open.closing.get());
-        if !ends {
+        let remaining = inode.coherent_open();
+        // A holder that may write would make readers elsewhere fail if this client were stopped.
+        let is_needed =
+            remaining.as_ref().is_some_and(|open| open.claims_writes() || !claims.may_write);
+        if claims.phase != Phase::Active || !opened.is_coherent || is_needed {
             return Self { holder: None, may_close_by_commit: !is_named };
+        }
+        match remaining {
+            Some(_) => claims.pages.outdate(&WHOLE_FILE),
+            None => claims.pages.clear(),
         }
         claims.phase = Phase::Closing;
         claims.close_gate();
@@ -44,6 +49,14 @@ impl Closing {
         // The claims must not end before the size is known.
         let carries_size = inode.unacked_end.get() <= inode.dirty_end();
         Self { holder: Some(holder), may_close_by_commit: is_named && carries_size }
+    }
+
+    /// Waits until the pages of the remaining readers are gone, because their claims are about to end.
+    pub async fn await_pages(&self, inner: &Rc<Inner>, inode: &Rc<Inode>) {
+        if let Some(holder) = self.holder.as_ref().filter(|holder| holder.has_outdated_pages()) {
+            inner.serve_holder(inode, holder);
+            holder.await_dropped_pages().await;
+        }
     }
 
     /// The id of the holder that the request should end, or 0.
@@ -77,8 +90,22 @@ impl Inner {
         }
     }
 
-    /// Takes the claim that the reply to an open has brought, if any.
-    pub fn accept_claim(self: &Rc<Self>, inode: &Rc<Inode>, handle: &FileHandle, sent_at: Instant) {
+    /// Ends a holder that has only read, if no open needs it. Returns its id for the close, or 0.
+    pub fn end_unused_reader(self: &Rc<Self>, inode: &Inode) -> u64 {
+        let holder = inode.holder.borrow().clone().filter(|held| !held.claims.borrow().may_write);
+        let Some(holder) = holder.filter(|_| inode.coherent_open().is_none()) else { return 0 };
+        self.end_closed_holder(inode, &holder);
+        holder.id
+    }
+
+    /// Takes the claim that the reply to `opened` has brought, if any.
+    pub fn accept_claim(
+        self: &Rc<Self>,
+        inode: &Rc<Inode>,
+        opened: &InodeOpen,
+        handle: &FileHandle,
+        sent_at: Instant,
+    ) {
         if handle.claim_stamp == 0 {
             return;
         }
@@ -86,8 +113,10 @@ impl Inner {
         let present = inode.holder.borrow().clone();
         if let Some(present) = present {
             let claims = present.claims.borrow();
-            // The file had no holder, so the close of one within its term has been served.
-            let is_closed = claims.phase == Phase::Closing && self.rt().now() < claims.valid_until;
+            // The file had no writer, so the close of one within its term has been served.
+            let is_closed = claims.phase == Phase::Closing
+                && claims.pages.is_empty()
+                && self.rt().now() < claims.valid_until;
             drop(claims);
             if !is_closed {
                 self.rt().spawn(self.send_last(handle.open_id, capability));
@@ -98,14 +127,22 @@ impl Inner {
         let holder = Holder::new(handle.open_id, self.rt(), capability);
         let mut claims = holder.claims.borrow_mut();
         claims.stamp = handle.claim_stamp;
-        claims.version = self.holders.next_sequence();
-        claims.add_exclusive(WHOLE_FILE);
+        claims.may_write = opened.claims_writes();
+        if claims.may_write {
+            claims.add_exclusive(WHOLE_FILE);
+        } else {
+            claims.read.insert(WHOLE_FILE);
+        }
         claims.renew(sent_at, bb_proto::TruncateEpoch(0));
         drop(claims);
         // This makes the present epoch count as confirmed, if the term has not ended.
         holder.standing(inode.epoch.get());
-        inode.holder.replace(Some(holder));
-        self.serve_holder_later(inode);
+        inode.holder.replace(Some(holder.clone()));
+        if opened.claims_writes() {
+            self.serve_holder_later(inode);
+        } else {
+            self.park(inode, &holder);
+        }
     }
 
     /// Releases the claims of all files whose data is committed, for a program that exits or calls
@@ -120,6 +157,8 @@ impl Inner {
             // The claims stay if this fails.
             let _ = self.send_sealed(&inode, inode.unacked_end.get()).await;
             let holder = inode.holder.borrow().clone();
+            // The cache above the client ends with it.
+            holder.iter().for_each(|holder| holder.claims.borrow_mut().pages.clear());
             if let Some(holder) = holder.filter(|held| held.claims.borrow().is_unneeded(&inode)) {
                 holder.end(&inode);
                 self.send_last(holder.id, holder.capability.get()).await;

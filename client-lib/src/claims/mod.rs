@@ -1,5 +1,5 @@
-//! Claims on byte ranges, which make all writable opens of a file behave as on a local file system.
-//! See invariant 27 (claims) and decision 74.
+//! Claims on byte ranges, which make all opens of a file behave as on a local file system. See
+//! invariants 27 (claims) and 28 (readers and pages), and decision 74.
 //!
 //! A coherent open buffers a write only under an exclusive claim, and uses its caches only under an
 //! exclusive or a shared one. For any other read, the file's primary first recalls the writes of
@@ -10,6 +10,8 @@
 //! | `holder` | the claims on one file, and the calls that use them |
 //! | `exchange` | the requests for claims, and their replies |
 //! | `tasks` | sending those, renewals, and the commits that recalls need |
+//! | `parking` | one watch for many idle readers |
+//! | `pages`, `page_calls` | a page cache above the client, which falls under the claims |
 //! | `lifetime` | the claims that an open brings, and those that a close or an exit ends |
 //! | `gate` | writes that another thread has already answered |
 //! | `series` | predicting the next writes |
@@ -18,6 +20,9 @@ mod exchange;
 mod gate;
 mod holder;
 mod lifetime;
+mod page_calls;
+mod pages;
+mod parking;
 mod series;
 mod tasks;
 
@@ -26,14 +31,17 @@ use std::ops::Range;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use bb_proto::Rights;
+use bb_proto::Fid;
 use bb_proto::meta::{CLAIM_SILENCE, ClaimMode, WHOLE_FILE, Witness};
 use bb_runtime::Instant;
 
 pub use self::gate::{WriteGate, WritePass};
 pub(crate) use self::holder::{Hold, Holder, Standing, broken_claim};
-use self::holder::{Phase, Want};
+use self::holder::{Need, Phase, Want};
 pub(crate) use self::lifetime::Closing;
+pub use self::page_calls::Fill;
+pub use self::pages::PageCache;
+use self::parking::Parked;
 pub(crate) use self::series::Series;
 use crate::client::{Client, Inner};
 use crate::error::Result;
@@ -49,13 +57,15 @@ const BEYOND_THE_END: Range<u64> = u64::MAX - 1..u64::MAX;
 /// The state that all holders of a client share.
 #[derive(Default)]
 pub(crate) struct Holders {
-    /// True if new writable opens are coherent.
+    /// True if new opens are coherent.
     pub is_enabled: Cell<bool>,
     sequence: Cell<u64>,
     witness: Cell<Witness>,
-    waiting_watches: Cell<u32>,
+    /// Each watch that waits at a server has a clone.
+    waiting_watches: Rc<()>,
     /// The files whose open has brought a claim, with its time, until their holders have tasks.
     unserved: RefCell<Vec<(Weak<Inode>, Instant)>>,
+    parked: Parked,
 }
 
 impl Holders {
@@ -80,21 +90,48 @@ impl Holders {
 }
 
 impl Client {
-    /// Chooses whether all later writable opens of this client and its clones are coherent. A read
+    /// Chooses whether all later opens of this client and its clones are coherent. A read
     /// through such an open sees every write that has returned through another, on any client. The
     /// later of two writes wins, and the size counts both.
     ///
-    /// Until all servers support that, the opens are [strict](File::make_strict) instead.
+    /// Until all servers support that, writable opens are [strict](File::make_strict) instead.
     pub fn set_coherent(&self, is_coherent: bool) {
         self.inner.holders.is_enabled.set(is_coherent);
+    }
+
+    /// Like [`File::await_size`], for any coherent open that this client has of a file.
+    ///
+    /// # Errors
+    /// [`Error`](crate::Error).
+    pub async fn await_size(&self, fid: Fid) -> Result<()> {
+        let Some(inode) = self.inner.inodes.borrow().get(&fid).cloned() else { return Ok(()) };
+        let Some(opened) = inode.coherent_open() else { return Ok(()) };
+        self.inner.check_writers(&inode, &opened, BEYOND_THE_END).await
     }
 }
 
 impl InodeOpen {
-    /// True if the open has the right to claim.
-    pub fn claims(&self) -> bool {
-        self.capability.get().rights.allows(Rights::CLAIM)
-            && self.flags & libc::O_ACCMODE != libc::O_RDONLY
+    fn is_read_only(&self) -> bool {
+        self.flags & libc::O_ACCMODE == libc::O_RDONLY
+    }
+
+    /// True if the open writes, and claims the bytes of its writes.
+    fn claims_writes(&self) -> bool {
+        self.is_coherent && !self.is_read_only()
+    }
+}
+
+impl Inode {
+    /// A coherent open that is not being closed. It prefers one that writes.
+    fn coherent_open(&self) -> Option<Rc<InodeOpen>> {
+        let opens = self.opens.borrow();
+        let coherent = opens.iter().filter(|open| open.is_coherent && !open.closing.get());
+        coherent.max_by_key(|open| open.claims_writes()).cloned()
+    }
+
+    /// True if no other client can have changed `range` since this one claimed it.
+    fn may_read(&self, range: &Range<u64>) -> bool {
+        self.holder.borrow().as_ref().is_some_and(|holder| holder.may_read(range, self.size()))
     }
 }
 
@@ -114,13 +151,15 @@ impl Inner {
     /// Waits until the primary has granted a want. Returns `None` if the holder ends first.
     async fn await_want(
         self: &Rc<Self>,
-        (inode, holder): (&Rc<Inode>, &Rc<Holder>),
-        (mode, range): (Option<ClaimMode>, Range<u64>),
+        inode: &Rc<Inode>,
+        holder: &Rc<Holder>,
+        need: Need,
         deadline: Instant,
     ) -> Option<Result<Option<Hold>>> {
-        let want = Rc::new(Want { mode, range, ticket: Cell::new(0), outcome: RefCell::default() });
+        let want = Rc::new(Want { need, ticket: Cell::new(0), outcome: RefCell::default() });
         {
             let mut claims = holder.claims.borrow_mut();
+            claims.may_write |= !want.need.is_read_only && claims.phase == Phase::Active;
             claims.wants.push(want.clone());
             claims.is_due = true;
         }
@@ -135,7 +174,8 @@ impl Inner {
                 return Some(Err(self.rpc.timed_out()));
             }
             if waiting.want.ticket.get() != 0 {
-                let cause = Cause::Repeating("another writer of the file has yet to commit");
+                let cause =
+                    Cause::Repeating("another client of the file has yet to release its claims");
                 self.rpc.waiting(self.rpc.wait_until(deadline), cause);
             }
             // The next iteration reports a timeout.
@@ -150,23 +190,57 @@ impl Inner {
         holder: &Rc<Holder>,
         deadline: Instant,
     ) -> Result<()> {
-        let confirmed = self.await_want((inode, holder), (None, WHOLE_FILE), deadline).await;
-        confirmed.transpose().map(drop)
+        let need = Need { mode: None, range: WHOLE_FILE, is_read_only: false, is_for_pages: false };
+        self.await_want(inode, holder, need, deadline).await.transpose().map(drop)
+    }
+
+    /// The file's holder, which this call starts for `opened` if there is none.
+    fn holder_of(&self, inode: &Inode, opened: &InodeOpen) -> Rc<Holder> {
+        let start = || {
+            // The commit that closes a writer also ends the holder with its id.
+            let is_named = opened.claims_writes() && !opened.closing.get();
+            let id = if is_named { opened.open_id.get() } else { self.rt().random_u64() };
+            Holder::new(id, self.rt(), opened.capability.get())
+        };
+        inode.holder.borrow_mut().get_or_insert_with(start).clone()
+    }
+
+    /// Waits until the primary has granted a need of `opened`.
+    async fn ask(
+        self: &Rc<Self>,
+        inode: &Rc<Inode>,
+        opened: &InodeOpen,
+        need: Need,
+    ) -> Result<Option<Hold>> {
+        let deadline = self.rpc.deadline();
+        loop {
+            let holder = self.holder_of(inode, opened);
+            if let Some(outcome) = self.await_want(inode, &holder, need.clone(), deadline).await {
+                return outcome;
+            }
+        }
+    }
+
+    /// Waits until other clients have committed their writes to `range`.
+    async fn check_writers(
+        self: &Rc<Self>,
+        inode: &Rc<Inode>,
+        opened: &InodeOpen,
+        range: Range<u64>,
+    ) -> Result<()> {
+        if range.is_empty() || inode.may_read(&range) {
+            return Ok(());
+        }
+        // A reader asks for the size again and again, so it takes a claim if the file has no writer.
+        let mode = if opened.is_read_only() { ClaimMode::Read } else { ClaimMode::Check };
+        Box::pin(self.ask(inode, opened, Need::of(opened, mode, range))).await.map(drop)
     }
 }
 
 impl File {
     /// True if this open is [coherent](Client::set_coherent).
     pub fn is_coherent(&self) -> bool {
-        self.current().is_coherent.get()
-    }
-
-    /// Gives this open close-to-open consistency for the rest of its life. Other writers then see
-    /// its writes only after an fsync or a close.
-    pub fn make_close_to_open(&self) {
-        let file = self.current();
-        file.is_coherent.set(false);
-        file.is_strict.set(false);
+        self.current().opened.is_coherent
     }
 
     /// For a coherent open, the gate from which a write needs a pass if its success is
@@ -174,19 +248,9 @@ impl File {
     pub fn write_gate(&self) -> Option<WriteGate> {
         let file = self.current();
         let holder = file.inode.holder.borrow();
-        file.is_coherent
-            .get()
+        file.opened
+            .is_coherent
             .then(|| holder.as_ref().map(|holder| holder.gate()).unwrap_or_default())
-    }
-
-    /// For a cache above a coherent open: if two calls return the same number, no other client has
-    /// written the file between them. `None` if another may be writing.
-    pub fn claimed_version(&self) -> Option<u64> {
-        let file = self.current();
-        let holder = file.inode.holder.borrow();
-        let whole =
-            holder.as_ref().filter(|holder| holder.may_read(&WHOLE_FILE, file.inode.size()))?;
-        Some(whole.claims.borrow().version)
     }
 
     /// Waits until the size that a stat reports counts the writes of other clients. It returns at
@@ -207,33 +271,18 @@ impl File {
         self.current().check_writers(WHOLE_FILE).await
     }
 
-    /// The file's holder, which this call starts if there is none.
     fn holder(&self) -> Rc<Holder> {
-        let start = || {
-            let rt = self.client.inner.rt();
-            // The commit that closes an open also ends the holder with its id.
-            let id =
-                if self.opened.closing.get() { rt.random_u64() } else { self.opened.open_id.get() };
-            Holder::new(id, rt, self.opened.capability.get())
-        };
-        self.inode.holder.borrow_mut().get_or_insert_with(start).clone()
+        self.client.inner.holder_of(&self.inode, &self.opened)
     }
 
     async fn ask(&self, mode: ClaimMode, range: &Range<u64>) -> Result<Option<Hold>> {
-        let inner = &self.client.inner;
-        let deadline = inner.rpc.deadline();
-        loop {
-            let holder = self.holder();
-            let want = (Some(mode), range.clone());
-            if let Some(outcome) = inner.await_want((&self.inode, &holder), want, deadline).await {
-                return outcome;
-            }
-        }
+        let need = Need::of(&self.opened, mode, range.clone());
+        self.client.inner.ask(&self.inode, &self.opened, need).await
     }
 
     /// Claims the bytes of a write, which may be buffered while the result lives.
     pub(crate) async fn claim_write(&self, range: Range<u64>) -> Result<Option<Hold>> {
-        if !self.is_coherent.get() {
+        if !self.opened.is_coherent {
             return Ok(None);
         }
         let holder = self.holder();
@@ -259,7 +308,7 @@ impl File {
 
     /// Claims the end of the file for an append.
     pub(crate) async fn claim_append(&self) -> Result<Option<Hold>> {
-        if !self.is_coherent.get() {
+        if !self.opened.is_coherent {
             return Ok(None);
         }
         let hold = self.holder().try_append(self.inode.size());
@@ -268,10 +317,7 @@ impl File {
 
     /// True if a read of `range` must first [await the writers](Self::await_writers).
     pub(crate) fn may_miss_writes(&self, range: &Range<u64>) -> bool {
-        let is_claimed = |holder: &Rc<Holder>| holder.may_read(range, self.inode.size());
-        self.is_coherent.get()
-            && !range.is_empty()
-            && !self.inode.holder.borrow().as_ref().is_some_and(is_claimed)
+        self.opened.is_coherent && !range.is_empty() && !self.inode.may_read(range)
     }
 
     /// Waits until other clients have committed their writes to `range`, and drops the cached
@@ -282,9 +328,9 @@ impl File {
 
     /// Like [`Self::await_writers`], for a call that no reads follow.
     pub(crate) async fn check_writers(&self, range: Range<u64>) -> Result<()> {
-        if self.may_miss_writes(&range) {
-            Box::pin(self.ask(ClaimMode::Check, &range)).await?;
+        if !self.opened.is_coherent {
+            return Ok(());
         }
-        Ok(())
+        self.client.inner.check_writers(&self.inode, &self.opened, range).await
     }
 }

@@ -6,29 +6,30 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use bb_proto::meta::{self, ClaimReply, ClaimRequest, ClaimWatch};
-use bb_proto::{Capability, Kind, TruncateEpoch};
+use bb_proto::{Capability, Code, Kind, TruncateEpoch};
 use bb_runtime::Rt;
-use futures_util::future::{Either, select};
+use futures_util::future::{Either, join, select};
 
 use super::exchange::Exchange;
 use super::holder::{Holder, Phase};
+use super::pages::drop_outdated_pages;
 use crate::client::Inner;
 use crate::connection::rpc::Request;
 use crate::error::Result;
-use crate::file::inode::Inode;
+use crate::file::inode::{Inode, InodeOpen};
 
 /// A holder whose data is committed ends after this long without a call.
-const IDLE_TIME: Duration = Duration::from_secs(1);
+pub(super) const IDLE_TIME: Duration = Duration::from_secs(1);
 /// The interval at which a holder checks its timeouts.
-const TICK: Duration = Duration::from_millis(125);
+pub(super) const TICK: Duration = Duration::from_millis(125);
 /// The pause before a step that has failed or made no progress is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How long the primary keeps a watch. After a second, the client would poll the cluster map.
-const WATCH_TIME: Duration = Duration::from_millis(750);
+pub(super) const WATCH_TIME: Duration = Duration::from_millis(750);
 /// A lost watch is repeated well before the holder counts as silent.
 const WATCH_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// The most watches that wait at servers. Further holders ask at intervals.
-const WAITING_WATCHES_MAX: u32 = 256;
+const WAITING_WATCHES_MAX: usize = 256;
 /// A file that is closed within this time of its open costs no task and no request. A second
 /// writer waits for up to twice as long.
 const OPEN_DELAY: Duration = Duration::from_millis(5);
@@ -36,13 +37,12 @@ const OPEN_DELAY: Duration = Duration::from_millis(5);
 const CLOSE_DELAY: Duration = Duration::from_millis(500);
 
 impl Inner {
-    /// Starts a holder's tasks, unless they are running.
+    /// Starts a holder's task, unless it is running.
     pub(super) fn serve_holder(self: &Rc<Self>, inode: &Rc<Inode>, holder: &Rc<Holder>) {
         if std::mem::replace(&mut holder.claims.borrow_mut().is_served, true) {
             return holder.changed.notify_all();
         }
-        self.rt().spawn(send_requests(Rc::downgrade(self), inode.clone(), holder.clone()));
-        self.rt().spawn(watch(Rc::downgrade(self), inode.clone(), holder.clone()));
+        self.rt().spawn(serve(Rc::downgrade(self), inode.clone(), holder.clone()));
     }
 
     /// Starts the tasks of a holder that an open has made, unless the file is closed first.
@@ -79,6 +79,11 @@ impl Inner {
         }
     }
 
+    pub(super) fn end_idle_holder(self: &Rc<Self>, inode: &Inode, holder: &Rc<Holder>) {
+        holder.end(inode);
+        self.rt().spawn(self.send_last(holder.id, capability_for(inode, holder)));
+    }
+
     async fn exchange(self: &Rc<Self>, inode: &Rc<Inode>, holder: &Rc<Holder>, mut step: Exchange) {
         let capability = capability_for(inode, holder);
         step.request.capability = (&capability).into();
@@ -98,6 +103,7 @@ impl Inner {
             Some(Ok(reply)) => {
                 if step.apply(&reply, holder, inode, sent_at.get()) {
                     self.holders.note_refusal(self.rt().now());
+                    step.give_up(&reply, holder, self.holders.witness.get().waited());
                 }
                 // The watch may be waiting for a stamp.
                 holder.changed.notify_all();
@@ -105,6 +111,9 @@ impl Inner {
             Some(Err(error)) => {
                 step.abandon(holder);
                 if !self.renew_capability(&error, inode, capability.session).await {
+                    if error.is(Code::Denied) && !holder.claims.borrow().may_write {
+                        return step.waive(holder, inode);
+                    }
                     step.fail(holder, &error);
                 }
                 self.rt().sleep(RETRY_PAUSE).await;
@@ -117,6 +126,8 @@ impl Inner {
     fn write_back_recalled(self: &Rc<Self>, inode: &Rc<Inode>, holder: &Rc<Holder>) {
         let mut claims = holder.claims.borrow_mut();
         if claims.recalled.is_empty()
+            || !claims.may_write
+            || claims.pages.has_outdated()
             || claims.is_writing_back
             || claims.has_pass(|pass| claims.recalled.overlaps(pass))
             || claims.holds.iter().any(|hold| claims.recalled.overlaps(hold))
@@ -182,7 +193,9 @@ fn decode(body: &[u8]) -> Result<ClaimReply> {
 
 /// The capability of a current open, which names the current session.
 fn capability_for(inode: &Inode, holder: &Holder) -> Capability {
-    if let Some(open) = inode.opens.borrow().iter().find(|open| open.claims()) {
+    let may_write = holder.claims.borrow().may_write;
+    let is_enough = |open: &&Rc<InodeOpen>| open.claims_writes() || open.is_coherent && !may_write;
+    if let Some(open) = inode.opens.borrow().iter().find(is_enough) {
         holder.capability.set(open.capability.get());
     }
     holder.capability.get()
@@ -205,13 +218,20 @@ impl Holder {
     }
 }
 
-/// Sends a holder's requests, one at a time, and ends the holder when it is idle.
-async fn send_requests(client: Weak<Inner>, inode: Rc<Inode>, holder: Rc<Holder>) {
+/// The task of a holder. It ends with the holder, or when that is parked.
+async fn serve(client: Weak<Inner>, inode: Rc<Inode>, holder: Rc<Holder>) {
+    let requests = std::pin::pin!(send_requests(&client, &inode, &holder));
+    let rest = join(watch(&client, &inode, &holder), drop_outdated_pages(&inode, &holder));
+    select(requests, std::pin::pin!(rest)).await;
+}
+
+/// Sends a holder's requests, one at a time. Ends or parks the holder when it is idle.
+async fn send_requests(client: &Weak<Inner>, inode: &Rc<Inode>, holder: &Rc<Holder>) {
     while let Some(inner) = client.upgrade().filter(|_| holder.phase() != Phase::Ended) {
         let changed = holder.changed.notified();
         if holder.phase() == Phase::Broken {
             // A sealed group fails at its commit.
-            inner.seal(&inode);
+            inner.seal(inode);
         }
         let now = inner.rt().now();
         let is_idle = {
@@ -220,36 +240,36 @@ async fn send_requests(client: Weak<Inner>, inode: Rc<Inode>, holder: Rc<Holder>
                 claims.close_gate();
             }
             let may_end = match claims.phase {
-                // Its end tells the primary that all its commits have been reported.
-                Phase::Active => {
-                    now.since(claims.used_at) >= IDLE_TIME
-                        && (!inode.has_unsent_writes() || inode.check().is_err())
-                }
+                Phase::Active => now.since(claims.used_at) >= IDLE_TIME,
                 Phase::Draining | Phase::Broken => true,
                 Phase::Closing | Phase::Ended => false,
             };
-            may_end && claims.is_unneeded(&inode)
+            may_end && claims.is_unneeded(inode)
         };
         if is_idle {
-            holder.end(&inode);
-            inner.rt().spawn(inner.send_last(holder.id, holder.capability.get()));
-            return;
+            return inner.end_idle_holder(inode, holder);
         }
-        let exchange = holder.claims.borrow_mut().next_exchange(&inode, now);
-        inner.write_back_recalled(&inode, &holder);
+        if holder.claims.borrow().may_park(now) {
+            holder.claims.borrow_mut().is_served = false;
+            return inner.park(inode, holder);
+        }
+        let exchange = holder.claims.borrow_mut().next_exchange(inode, now);
+        inner.write_back_recalled(inode, holder);
         match exchange {
-            Some(exchange) => Box::pin(inner.exchange(&inode, &holder, exchange)).await,
+            Some(exchange) => Box::pin(inner.exchange(inode, holder, exchange)).await,
             None => {
                 drop(inner);
                 // The next iteration checks the timeouts.
-                let _ = holder.rt.timeout(TICK, changed).await;
+                let pause = holder.claims.borrow().paused_until.map(|until| until.since(now));
+                let _ =
+                    holder.rt.timeout(pause.map_or(TICK, |pause| pause.min(TICK)), changed).await;
             }
         }
     }
 }
 
 /// Renews a holder's claims, and receives its recalls.
-async fn watch(client: Weak<Inner>, inode: Rc<Inode>, holder: Rc<Holder>) {
+async fn watch(client: &Weak<Inner>, inode: &Inode, holder: &Holder) {
     while holder.phase() != Phase::Ended {
         if holder.claims.borrow().stamp == 0 {
             let _ = holder.rt.timeout(WATCH_TIME, holder.changed.notified()).await;
@@ -260,11 +280,12 @@ async fn watch(client: Weak<Inner>, inode: Rc<Inode>, holder: Rc<Holder>) {
         }
         let Some(inner) = client.upgrade() else { return };
         let waiting = &inner.holders.waiting_watches;
-        let may_wait = waiting.get() < WAITING_WATCHES_MAX;
-        waiting.set(waiting.get() + u32::from(may_wait));
-        let wait = if may_wait { WATCH_TIME } else { Duration::ZERO };
-        let watched = holder.unless_ended(inner.watch_once(&inode, &holder, wait)).await;
-        waiting.set(waiting.get() - u32::from(may_wait));
+        let place = (Rc::strong_count(waiting) <= WAITING_WATCHES_MAX).then(|| waiting.clone());
+        let may_wait = place.is_some();
+        let has_news = std::mem::take(&mut holder.claims.borrow_mut().has_news);
+        let wait = if may_wait && !has_news { WATCH_TIME } else { Duration::ZERO };
+        let watched = holder.unless_ended(inner.watch_once(inode, holder, wait)).await;
+        drop(place);
         drop(inner);
         match watched {
             Some(Err(error)) => {
@@ -285,7 +306,10 @@ async fn serve_opens(client: Weak<Inner>, rt: Rt) {
         let mut unserved = inner.holders.unserved.borrow_mut();
         unserved.retain(|(inode, opened_at)| {
             let Some(inode) = inode.upgrade() else { return false };
-            let Some(holder) = inode.holder.borrow().clone() else { return false };
+            let holder = inode.holder.borrow().clone();
+            let Some(holder) = holder.filter(|held| held.claims.borrow().may_write) else {
+                return false;
+            };
             let delay = if holder.phase() == Phase::Closing { CLOSE_DELAY } else { OPEN_DELAY };
             let is_due = rt.cached_now().since(*opened_at) >= delay;
             if is_due {

@@ -166,7 +166,7 @@ impl Client {
         self.inner.rpc.helpers().count.set(settings.helpers);
         self.set_growth_limit(settings.growth_limit());
         self.set_strict(settings.consistency == crate::Consistency::Strict);
-        self.set_coherent(settings.consistency == crate::Consistency::Auto);
+        self.set_coherent(settings.consistency != crate::Consistency::CloseToOpen);
         if settings.places_locally {
             let links =
                 link_states().map_err(|error| interface_error(&InterfaceError::Io(error)))?;

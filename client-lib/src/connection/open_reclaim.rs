@@ -50,14 +50,14 @@ impl Inner {
         let opens = inode.opens.borrow().clone();
         for opened in opens.iter().filter(|opened| !opened.closing.get()) {
             let session = opened.capability.get().session;
-            let request = open_request(inode, opened, Kind::FileSize);
+            let request = open_request(inode, opened, Kind::FileSize, 0);
             let result = self.rpc.call_once(self.record_partition(inode.fid), request).await;
             if opened.closing.get() {
                 // The reclaim may have arrived after the close. Send the close again, with retries,
                 // or the file would stay open until the session ends. The other opens do not wait
                 // for it.
                 let (this, inode, opened) = (self.clone(), inode.clone(), opened.clone());
-                self.rt().spawn(async move { close_in_background(this, &inode, &opened).await });
+                self.rt().spawn(async move { close_in_background(this, &inode, &opened, 0).await });
                 continue;
             }
             match result {
@@ -81,8 +81,14 @@ impl Inner {
     }
 }
 
-/// Builds a request that only identifies an open, to reclaim or close it.
-pub(crate) fn open_request(inode: &Inode, opened: &InodeOpen, kind: Kind) -> Request {
+/// Builds a request that only identifies an open, to reclaim or close it. A close also ends the
+/// holder `ends_holder`, unless that is 0.
+pub(crate) fn open_request(
+    inode: &Inode,
+    opened: &InodeOpen,
+    kind: Kind,
+    ends_holder: u64,
+) -> Request {
     let body = meta::encode(&FileSize {
         capability: (&opened.capability.get()).into(),
         epoch: inode.epoch.get().0,
@@ -91,7 +97,7 @@ pub(crate) fn open_request(inode: &Inode, opened: &InodeOpen, kind: Kind) -> Req
         durable_name: false,
         open_id: opened.open_id.get(),
         mtime_ns: 0,
-        ends_holder: 0,
+        ends_holder,
     });
     Request::new(kind, body)
 }

@@ -85,7 +85,7 @@ impl Request {
     /// The part of a call's wait in which the application is kept waiting for this request.
     fn wait(&self, call: Wait) -> Wait {
         match self.kind {
-            Kind::SessionRenew | Kind::ClaimWatch => call.in_background(),
+            Kind::SessionRenew | Kind::ClaimWatch | Kind::ReadersWatch => call.in_background(),
             _ => call.excluding(self.server_wait),
         }
     }

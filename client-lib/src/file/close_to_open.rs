@@ -96,7 +96,7 @@ impl Inode {
     }
 
     /// The pending mtime if all writes are committed, and otherwise 0. A size update that overtakes a
-    /// commit must leave the mtime pending, so that another one tells readers of that commit.
+    /// commit must leave the mtime pending, so that another one follows that commit.
     pub fn committed_mtime(&self) -> i64 {
         if self.is_flushed() { self.mtime_ns.get() } else { 0 }
     }

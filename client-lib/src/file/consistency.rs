@@ -1,5 +1,5 @@
 //! Strict opens (invariant 24). A strict write is committed before it returns, and a strict read
-//! looks up its own range. No client waits for another one, and no cached answer has to expire.
+//! looks up its own range.
 
 use std::str::FromStr;
 
@@ -9,15 +9,18 @@ use super::File;
 use crate::client::Client;
 use crate::error::Result;
 
+/// A flag that gives one open of a [coherent](Client::set_coherent) client close-to-open consistency.
+/// Linux has no flag with this value.
+pub const O_CLOSE_TO_OPEN: i32 = 1 << 30;
+
 /// The values of the setting `consistency`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Consistency {
-    /// All writable opens of a file behave as on a local file system. Read-only opens are
-    /// close-to-open.
+    /// All opens of a file behave as on a local file system.
     #[default]
     Auto,
-    /// Each write is visible to all strict clients when it returns.
+    /// Like `Auto`, and each write is also durable when it returns.
     Strict,
     /// Writes are visible after the writer's close and the reader's open.
     CloseToOpen,

@@ -15,7 +15,7 @@ use bb_runtime::sync::{Notify, Permit, Semaphore};
 use bb_runtime::{Buf, BufMut, Instant};
 
 use super::ranges::subtract;
-use crate::claims::Holder;
+use crate::claims::{Holder, PageCache};
 use crate::error::{Error, Result};
 use crate::helpers::Helpers;
 use crate::namespace::place::Handle;
@@ -80,6 +80,8 @@ pub(crate) struct Inode {
     pub appending: OnceCell<Semaphore>,
     /// The claims of its coherent opens.
     pub holder: RefCell<Option<Rc<Holder>>>,
+    /// The cache above the client, if there is one.
+    pub page_cache: RefCell<Option<Rc<dyn PageCache>>>,
 }
 
 /// One open of a file.
@@ -89,6 +91,8 @@ pub(crate) struct InodeOpen {
     /// True once its close has started.
     pub closing: Cell<bool>,
     pub flags: i32,
+    /// True if it claims the bytes that it uses.
+    pub is_coherent: bool,
     /// The credentials of the open. A reopen in a new session uses them too.
     pub credentials: Rc<Credentials>,
     /// The first error of an asynchronous write to the file since this open was made.
@@ -252,6 +256,7 @@ impl Inode {
             maps: RefCell::default(),
             appending: OnceCell::new(),
             holder: RefCell::default(),
+            page_cache: RefCell::default(),
         })
     }
 
@@ -261,6 +266,7 @@ impl Inode {
         &self,
         handle: &FileHandle,
         flags: i32,
+        is_coherent: bool,
         credentials: &Rc<Credentials>,
         sent_at: Instant,
         now: Instant,
@@ -271,6 +277,7 @@ impl Inode {
             open_id: Cell::new(handle.open_id),
             closing: Cell::new(false),
             flags,
+            is_coherent,
             credentials: credentials.clone(),
             error: OnceCell::new(),
         });
@@ -386,10 +393,9 @@ impl Inode {
     }
 
     /// Records that the last commit of a group sent the mtime. Keeps it pending while other commits
-    /// are to come. They may send an older one, or go to a partition that readers do not poll.
+    /// are to come. They may send an older one, or go to a partition that lacks the file's record.
     pub fn mtime_sent(&self, mtime_ns: i64) {
-        let is_last = self.groups.borrow().len() == 1 && self.open_group.borrow().is_none()
-            || bb_mutants::Mutant::ReportBeforeCommit.is_active();
+        let is_last = self.groups.borrow().len() == 1 && self.open_group.borrow().is_none();
         if mtime_ns == self.mtime_ns.get() && is_last {
             self.mtime_ns.set(0);
         }

@@ -1,7 +1,6 @@
 //! An open file.
 
 pub(crate) mod allocate;
-pub(crate) mod changes;
 pub(crate) mod close_to_open;
 pub(crate) mod consistency;
 pub(crate) mod copy;
@@ -28,12 +27,12 @@ use bb_proto::meta::{
 use bb_proto::{Code, Kind, Rights};
 use bb_runtime::Instant;
 
-use self::changes::ChangeNumber;
 use self::close_to_open::ContentsVersion;
+use self::consistency::O_CLOSE_TO_OPEN;
 use self::copy::copy;
 use self::inode::{Inode, InodeOpen};
 use crate::accounting::usage::Meter;
-use crate::claims::{Closing, Hold, Series};
+use crate::claims::{Closing, Fill, Hold, Series};
 use crate::client::{Client, Inner};
 use crate::connection::open_reclaim::open_request;
 use crate::connection::rpc::Request;
@@ -61,12 +60,10 @@ pub struct File {
     /// The attributes at the time of the open.
     pub(crate) attributes: Attributes,
     pub(crate) version: Option<ContentsVersion>,
-    pub(crate) change_number: Cell<Option<ChangeNumber>>,
     has_counterpart: bool,
     /// For a local open in a tree. `inode` and `opened` then only identify the file.
     pub(crate) local: Option<Rc<LocalOpen>>,
     pub(crate) is_strict: Cell<bool>,
-    pub(crate) is_coherent: Cell<bool>,
     /// The pattern of its writes, once the file has had another writer.
     pub(crate) series: RefCell<Option<Box<Series>>>,
     append: Cell<bool>,
@@ -153,12 +150,14 @@ impl Client {
         let inode = self.inner.inodes.borrow_mut().entry(fid).or_insert_with(make).clone();
         inode.path_rule.set((bb_proto::qos::Stamp(reply.rules), reply.path_rule));
         let was_dirty = inode.is_dirty() || dirty_before.contains(&fid);
-        let opened = inode.add_open(&handle, flags, &self.credentials, sent_at, now);
-        self.inner.accept_claim(&inode, &handle, sent_at);
-        let is_coherent = opened.claims();
-        let lacks_claims = self.inner.holders.is_enabled.get()
-            && flags & libc::O_ACCMODE != libc::O_RDONLY
-            && !is_coherent;
+        let wants_claims = self.inner.holders.is_enabled.get() && flags & O_CLOSE_TO_OPEN == 0;
+        let is_coherent = match flags & libc::O_ACCMODE {
+            libc::O_RDONLY => wants_claims,
+            _ => bb_proto::Capability::from(&handle.capability).rights.allows(Rights::CLAIM),
+        };
+        let lacks_claims = wants_claims && !is_coherent;
+        let opened = inode.add_open(&handle, flags, is_coherent, &self.credentials, sent_at, now);
+        self.inner.accept_claim(&inode, &opened, &handle, sent_at);
         // Close-to-open consistency: state cached before this open may be stale.
         inode.maps.borrow_mut().invalidate();
         // A read at the end of a quarantined file must ask the server, which refuses it.
@@ -180,13 +179,9 @@ impl Client {
             attributes,
             version: ContentsVersion::of(&attributes, handle.contents)
                 .filter(|_| flags & libc::O_TRUNC == 0),
-            change_number: Cell::new(
-                handle.contents.and_then(|state| ChangeNumber::from_wire(state.change_number)),
-            ),
             has_counterpart: handle.contents.is_some_and(|state| state.has_counterpart),
             local: None,
             is_strict: Cell::new(self.inner.is_strict.get() || lacks_claims),
-            is_coherent: Cell::new(is_coherent),
             series: RefCell::default(),
             append: Cell::new(flags & libc::O_APPEND != 0),
             closed: Cell::new(false),
@@ -262,16 +257,14 @@ impl File {
         let settled = ContentsState { is_settled: true, ..ContentsState::default() };
         Self {
             client: client.clone(),
-            opened: inode.add_open(handle, flags, &client.credentials, now, now),
+            opened: inode.add_open(handle, flags, false, &client.credentials, now, now),
             inode,
             readahead: Rc::default(),
             attributes,
             version: ContentsVersion::of(&attributes, Some(settled)),
-            change_number: Cell::new(Some(ChangeNumber::LEASED)),
             has_counterpart: false,
             local: None,
             is_strict: Cell::new(false),
-            is_coherent: Cell::new(false),
             series: RefCell::default(),
             append: Cell::new(false),
             closed: Cell::new(false),
@@ -355,19 +348,54 @@ impl File {
         out: &mut [u8],
         offset: u64,
     ) -> Result<(usize, Loans)> {
+        self.borrow_range(meter, out, offset, None).await
+    }
+
+    /// Like [`Self::pread_borrowing`], for a `fill` that has claimed its bytes.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn read_pages(
+        &self,
+        fill: Fill,
+        out: &mut [u8],
+        offset: u64,
+    ) -> Result<(usize, Loans)> {
+        self.borrow_range(None, out, offset, Some(&fill)).await
+    }
+
+    async fn borrow_range(
+        &self,
+        meter: Option<&Meter>,
+        out: &mut [u8],
+        offset: u64,
+        fill: Option<&Fill>,
+    ) -> Result<(usize, Loans)> {
         let meter = meter.unwrap_or(&self.client.meter);
         let mut delivery = Delivery::Borrowed(Loans::default());
         let len = meter
             .time_transfer(
                 Timed::Read,
-                pin!(self.read_at(out, offset, Some(meter), Some(&mut delivery))),
+                pin!(self.read_for(fill, out, offset, Some(meter), Some(&mut delivery))),
             )
             .await?;
         Ok((len, delivery.loans().map(std::mem::take).unwrap_or_default()))
     }
 
-    pub(crate) async fn read_at(
+    pub(crate) fn read_at(
         &self,
+        out: &mut [u8],
+        offset: u64,
+        meter: Option<&Meter>,
+        delivery: Option<&mut Delivery>,
+    ) -> impl Future<Output = Result<usize>> {
+        self.read_for(None, out, offset, meter, delivery)
+    }
+
+    /// A `fill` must not wait for other clients, because their recalls wait for its pages.
+    async fn read_for(
+        &self,
+        fill: Option<&Fill>,
         out: &mut [u8],
         offset: u64,
         meter: Option<&Meter>,
@@ -388,7 +416,7 @@ impl File {
             return Ok(len);
         }
         let file = self.current();
-        if file.may_miss_writes(&wanted) {
+        if fill.is_none() && file.may_miss_writes(&wanted) {
             Box::pin(file.await_writers(&wanted)).await?;
         }
         if wanted.end > file.inode.size() {
@@ -617,9 +645,7 @@ impl File {
         let raise = inode.unacked_end.get();
         let mtime_ns = inode.committed_mtime();
         let may_write = inode.write_capability.get().rights.after_exchange().allows(Rights::WRITE);
-        // The primary expects unreported commits only from holders, and from opens that cannot claim.
-        let must_report = mtime_ns != 0 && self.opened.claims() && inode.holder.borrow().is_none();
-        if (raise > 0 || !inode.name_is_durable.get() || must_report) && may_write {
+        if (raise > 0 || !inode.name_is_durable.get()) && may_write {
             Box::pin(inner.update_size(inode, raise, 0, !inode.name_is_durable.get())).await?;
             inode.name_is_durable.set(true);
             inode.mtime_acknowledged(mtime_ns);
@@ -731,10 +757,12 @@ async fn end_open(inner: Rc<Inner>, inode: Rc<Inode>, opened: Rc<InodeOpen>) -> 
     if opened.flags & libc::O_ACCMODE == libc::O_RDONLY || opened.leaves_writes_to_another(&inode) {
         inode.opens.borrow_mut().retain(|other| !Rc::ptr_eq(other, &opened));
         inner.evict_if_unused(&inode);
-        close_in_background(inner, &inode, &opened).await;
+        let holder = inner.end_unused_reader(&inode);
+        close_in_background(inner, &inode, &opened, holder).await;
         return Ok(());
     }
     let closing = Closing::begin(&inode, &opened);
+    closing.await_pages(&inner, &inode).await;
     let closed = close_writer(&inner, &inode, &opened, &closing).await;
     closing.finish(&inner, &inode, closed.is_ok());
     opened.check().and(closed)
@@ -790,7 +818,7 @@ async fn close_writer(
     inner.evict_if_unused(inode);
     if sent.is_err() {
         // The close failed, but the server should still release the open.
-        close_in_background(inner.clone(), inode, opened).await;
+        close_in_background(inner.clone(), inode, opened, 0).await;
     }
     flushed?;
     match sent {
@@ -813,9 +841,15 @@ async fn close_writer(
 }
 
 /// Closes an open that has no size or mtime to send, without waiting for the reply. If the request
-/// is lost, the open ends with the session.
-pub(crate) async fn close_in_background(inner: Rc<Inner>, inode: &Inode, opened: &InodeOpen) {
-    let (fid, request) = (inode.fid, open_request(inode, opened, Kind::FileClose));
+/// is lost, the open ends with the session. The holder `ends_holder` ends too, unless that is 0.
+pub(crate) async fn close_in_background(
+    inner: Rc<Inner>,
+    inode: &Inode,
+    opened: &InodeOpen,
+    ends_holder: u64,
+) {
+    let fid = inode.fid;
+    let request = open_request(inode, opened, Kind::FileClose, ends_holder);
     let in_flight = inner.background_closes.replace(inner.background_closes.get() + 1);
     let rt = inner.rt().clone();
     let mut sent = bb_runtime::boxed(|| async move {

@@ -16,7 +16,6 @@ use bb_proto::{Code, Kind, Rights};
 use crate::connection::rpc::Request;
 use crate::error::{Error, Result};
 use crate::file::File;
-use crate::file::changes::ChangeNumber;
 use crate::namespace::place::Place;
 
 pub(crate) use self::holdings::Locks;
@@ -101,10 +100,7 @@ impl File {
         loop {
             let reply = file.try_lock(lock, &wanted).await?;
             match reply.outcome() {
-                LockOutcome::Granted => {
-                    file.change_number.set(ChangeNumber::from_wire(reply.change_number));
-                    break;
-                }
+                LockOutcome::Granted => break,
                 LockOutcome::Grace => {
                     // A dead owner may have claims too, for which this wait then counts.
                     file.client.inner.holders.note_refusal(rt.now());

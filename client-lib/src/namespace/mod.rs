@@ -26,6 +26,7 @@ use self::place::Place;
 use crate::client::{Client, Inner};
 use crate::connection::rpc::Request;
 use crate::error::{Error, Result};
+use crate::file::consistency::O_CLOSE_TO_OPEN;
 use crate::file::inode::Inode;
 
 /// The longest path that open(2) accepts. It always fits in a frame body.
@@ -46,6 +47,15 @@ pub(crate) enum ReplyDetail {
 impl ReplyDetail {
     pub const fn has_xattr_names(self) -> bool {
         !matches!(self, Self::Attributes | Self::Entry)
+    }
+}
+
+/// True for an open with [`O_CLOSE_TO_OPEN`].
+fn is_close_to_open(op: &NamespaceOp) -> bool {
+    match op {
+        NamespaceOp::Open(open) => open.flags & O_CLOSE_TO_OPEN != 0,
+        NamespaceOp::At(at) => at.op.as_ref().is_some_and(is_close_to_open),
+        _ => false,
     }
 }
 
@@ -342,6 +352,7 @@ impl Inner {
     ) -> Result<NamespaceReply> {
         self.namespace_requests.set(self.namespace_requests.get() + 1);
         let number = self.session.next_sequence();
+        let claims = self.holders.is_enabled.get() && !is_close_to_open(&op);
         let mut request = Namespace {
             session: number.id.0,
             sequence: number.sequence,
@@ -357,7 +368,8 @@ impl Inner {
             with_directory: detail == ReplyDetail::Directory,
             keeps_ctime: true,
             knows_write_back: true,
-            claims: self.holders.is_enabled.get(),
+            claims,
+            claims_reads: claims,
             holder,
             follows,
             directory_holder: lease.map_or(0, |(holder, _)| holder),

@@ -61,10 +61,10 @@ impl Inner {
             opened.capability.set(capability);
             opened.open_id.set(handle.open_id);
             inode.apply_handle(&capability, &handle, sent_at, self.rt().now());
-            self.accept_claim(inode, &handle, sent_at);
+            self.accept_claim(inode, &opened, &handle, sent_at);
             if is_closed(&opened) {
                 // The open was closed meanwhile under its old id, so close the new one too.
-                close_in_background(self.clone(), inode, &opened).await;
+                close_in_background(self.clone(), inode, &opened, 0).await;
             }
         }
         inode.maps.borrow_mut().invalidate();

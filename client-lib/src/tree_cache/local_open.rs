@@ -11,7 +11,9 @@ use std::sync::Arc;
 use bb_proto::Fid;
 use bb_proto::accounting::Call;
 use bb_proto::lease::{CONTENTS_BYTES_MAX, file_key, listing_key, name_key};
-use bb_proto::meta::{Attributes, FileHandle, FoundEntry, NamespaceOp, NamespaceReply, OpPath};
+use bb_proto::meta::{
+    Attributes, FileHandle, FoundEntry, NamespaceOp, NamespaceReply, OpPath, WHOLE_FILE,
+};
 use bb_runtime::sync::Semaphore;
 use futures_channel::mpsc::{UnboundedReceiver, unbounded};
 use futures_channel::oneshot;
@@ -29,6 +31,7 @@ use super::{State, TreeCache};
 use crate::client::{Client, Inner};
 use crate::error::{Error, Result};
 use crate::file::File;
+use crate::file::inode::Inode;
 use crate::namespace::by_handle::FileIdentity;
 use crate::namespace::place::{Entry, Handle, Place};
 
@@ -73,7 +76,9 @@ impl LocalOpens {
 
     pub fn has_room(&self) -> bool {
         let mut all = self.all.borrow_mut();
-        all.retain(|open| open.upgrade().is_some_and(|open| open.is_unregistered()));
+        let needs_sweeps =
+            |open: Rc<LocalOpen>| open.is_unregistered() || open.has_outdated_pages();
+        all.retain(|open| open.upgrade().is_some_and(needs_sweeps));
         all.len() < OPENS_MAX
     }
 }
@@ -93,6 +98,10 @@ pub(crate) struct LocalOpen {
     /// The ordinary open, or `None` if the file was deleted while this client was unreachable.
     registered: OnceCell<Option<File>>,
     turn: Semaphore,
+    /// It only has the open's page cache.
+    inode: Rc<Inode>,
+    /// True if that cache may have pages or a size from the contents.
+    has_pages: Cell<bool>,
 }
 
 impl State {
@@ -140,6 +149,8 @@ impl LocalOpen {
             deferred,
             registered: OnceCell::new(),
             turn: Semaphore::new(1),
+            inode: file.inode.clone(),
+            has_pages: Cell::new(false),
         });
         file.client.inner.trees.opens.all.borrow_mut().push(Rc::downgrade(&local));
         local
@@ -180,6 +191,37 @@ impl LocalOpen {
         Ok(self.ordinary())
     }
 
+    /// Like [`Self::successor`], for a read into the page cache.
+    pub async fn successor_for_pages(self: &Rc<Self>) -> Result<Option<&File>> {
+        let successor = self.successor().await?;
+        self.note_pages();
+        Ok(successor)
+    }
+
+    /// Records that the page cache may have pages. Returns true if a recall would drop them.
+    pub fn note_pages(&self) -> bool {
+        self.has_pages.set(true);
+        self.is_valid()
+    }
+
+    fn has_outdated_pages(&self) -> bool {
+        self.ordinary().is_some_and(File::has_outdated_pages)
+    }
+
+    /// Registers the open, and drops its pages.
+    async fn end_caching(self: &Rc<Self>) {
+        if let Err(error) = self.register().await {
+            tracing::debug!(%error, "failed to register an open; its next call will retry");
+            // A read of a page may wait for the next attempt, so the sweep does not wait for the drop.
+            if let Some(cache) = &*self.inode.page_cache.borrow() {
+                self.client.inner.rt().spawn(cache.drop_pages(vec![WHOLE_FILE]));
+            }
+        }
+        if let Some(file) = self.ordinary() {
+            file.await_dropped_pages().await;
+        }
+    }
+
     /// The ordinary open, for a call that needs a server.
     pub async fn on_server(self: &Rc<Self>) -> Result<&File> {
         self.register().await?;
@@ -215,6 +257,9 @@ impl LocalOpen {
     pub(super) fn set_registered(&self, file: Option<File>) {
         if !holds(self.registered.get().is_none(), "an open is registered once") {
             return;
+        }
+        if let Some((file, cache)) = file.as_ref().zip(self.inode.page_cache.take()) {
+            file.take_over_pages(cache, self.has_pages.get());
         }
         // If the open was closed meanwhile, this drops the file.
         let _ = self.registered.set(file.filter(|_| self.pinned.take().is_some()));
@@ -268,14 +313,11 @@ async fn serve_sweeps(client: Weak<Inner>, mut sweeps: UnboundedReceiver<Sweep>)
         let Some(inner) = client.upgrade() else { return };
         let mut opens: Vec<_> =
             inner.trees.opens.all.borrow().iter().filter_map(Weak::upgrade).collect();
-        opens.retain(|open| open.is_unregistered() && !open.is_valid());
+        opens
+            .retain(|open| open.is_unregistered() && !open.is_valid() || open.has_outdated_pages());
         // A registration that hangs must not hold up the next sweep.
         inner.rt().spawn(async move {
-            let register = |open: Rc<LocalOpen>| async move {
-                if let Err(error) = open.register().await {
-                    tracing::debug!(%error, "failed to register an open; its next call will retry");
-                }
-            };
+            let register = |open: Rc<LocalOpen>| async move { open.end_caching().await };
             stream::iter(opens).for_each_concurrent(REGISTRATIONS_IN_FLIGHT, register).await;
             drop(sweep);
         });

@@ -249,7 +249,7 @@ impl Inner {
         // The request names an open, and revives it if a close has overtaken the request.
         for opened in &opens {
             if !inode.opens.borrow().iter().any(|open| Rc::ptr_eq(open, opened)) {
-                close_in_background(self.clone(), inode, opened).await;
+                close_in_background(self.clone(), inode, opened, 0).await;
             }
         }
         inode.background.is_sending.set(false);

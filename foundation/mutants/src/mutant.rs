@@ -261,10 +261,16 @@ pub enum Mutant {
     ForgetUnknownHolders,
     /// Invariant 27: a holder releases the bytes of a write that another thread has answered.
     IgnorePasses,
-    /// Invariant 28: a file keeps its change number through a change.
-    KeepChangeNumber,
-    /// Invariant 28: a writer's last report precedes its last commit.
-    ReportBeforeCommit,
+    /// Invariant 28: a holder releases bytes whose pages are still cached.
+    ReleaseCachedPages,
+    /// Invariant 28: a holder keeps its pages after the term of their claims.
+    KeepPagesAfterTerm,
+    /// Invariant 28: a holder that drops pages waits for one that a waiting read has locked.
+    AwaitLockedPage,
+    /// Invariant 28: a handover's list omits the readers.
+    ForgetFormerReaders,
+    /// Invariant 28: a read-only open has the claims of a stopped writer broken.
+    BreakForReader,
 
     // Cached trees
     /// Invariant 21: a holder gets the version of a recall without its keys.

@@ -442,8 +442,7 @@ kinds! {
     ClaimWatch = 195: 18, Partition, Examined, Any, Files, None;
     /// Lists the holders of a partition for its next primary. Target: the partition.
     ClaimHandover = 196: 18, Partition, None, Server, Files, None;
-    /// Asks for the change numbers of open files. Target: partition of (each file, region 0).
-    FileChanges = 197: 18, Partition, Examined, Any, Files, None;
+    // Clients of protocol 21 send the kind 197, which must stay unsupported.
 
     /// A member asks which blocks some of its devices must have. Target: home.
     ExpectedBlocks = 198: 19, Partition, Examined, Server, Partitions, None;
@@ -463,6 +462,11 @@ kinds! {
     /// Frees the space of a truncate that waits for earlier writes. Target: partition of (file,
     /// region 0).
     FileTruncateAhead = 204: 22, Partition, Examined, Any, Files, None;
+    /// Renews the claims of many readers, and waits for recalls. Target: partition of (each file,
+    /// region 0).
+    ReadersWatch = 205: 22, Partition, Examined, Any, Files, None;
+    /// Asks whether a session's client is connected. Target: the session's partition.
+    SessionClient = 206: 22, Partition, Primary, Server, Sessions, None;
 }
 
 #[cfg(test)]

@@ -16,6 +16,18 @@ impl RangeSet {
         self.ends.is_empty()
     }
 
+    /// The number of its ranges.
+    pub fn len(&self) -> usize {
+        self.ends.len()
+    }
+
+    /// The parts of `range` that the set has, from the last to the first.
+    pub fn within(&self, range: &Range<u64>) -> impl Iterator<Item = Range<u64>> + use<'_> {
+        let Range { start: from, end: to } = *range;
+        let overlapping = self.ends.range(..to).rev().take_while(move |(_, end)| from < **end);
+        overlapping.map(move |(start, end)| from.max(*start)..to.min(*end))
+    }
+
     /// The ranges, in order.
     pub fn iter(&self) -> impl Iterator<Item = Range<u64>> + '_ {
         self.ends.iter().map(|(start, end)| *start..*end)

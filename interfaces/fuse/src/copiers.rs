@@ -12,7 +12,7 @@ use bb_hosted::self_copy::{SelfCopies, View, is_copier};
 use bb_runtime::mount_table::{self, BUFFER_TYPE};
 
 use crate::caller::{Caller, status_field};
-use crate::consistency::Helpers;
+use crate::helpers::Helpers;
 
 /// A local `rsync` is a chain of three processes.
 const RSYNC_PROCESSES: usize = 3;

@@ -444,7 +444,7 @@ impl Filesystem for Bbfs {
     fn read(
         &self,
         request: &Request,
-        _: INodeNo,
+        id: INodeNo,
         handle: FileHandle,
         offset: u64,
         size: u32,
@@ -458,12 +458,19 @@ impl Filesystem for Bbfs {
         // A request of the page cache may come from a page fault, or from a thread of the kernel.
         let payer = owner.and_then(|_| self.0.callers.payer_of(&self.0.caches.threads, request));
         let pid = request.pid();
+        if owner.is_none()
+            && let Some(node) = lock(&self.0.nodes).get(id.0)
+        {
+            node.has_read_pages = true;
+        }
         self.on_file((request, how), handle, (reply, self.0.clone()), async move |call| {
-            if owner.is_some() {
-                call.before_direct_transfer(offset, size as usize).await;
-            }
             call.refuse_read_of_self_copy(pid).await?;
-            let mut data = call.read(offset, size as usize, payer).await?;
+            let mut data = if owner.is_some() {
+                call.before_direct_transfer(offset, size as usize).await;
+                call.read(offset, size as usize, payer).await?
+            } else {
+                call.read_pages(offset, size as usize).await?
+            };
             if offset == 0 {
                 call.report_self_copy(pid, &data.slices()).await?;
             }
@@ -492,7 +499,7 @@ impl Filesystem for Bbfs {
             let (mut nodes, range) = (lock(&self.0.nodes), offset..offset + len as u64);
             let has_no_pages = nodes.get(id.0).is_some_and(|node| {
                 node.kernel.note_extension(range.end);
-                node.cached_opens == 0
+                node.cached_opens == 0 && !node.has_read_pages
             });
             if has_no_pages
                 && flags.is_some_and(|flags| flags & (libc::O_APPEND | libc::O_DSYNC) == 0)

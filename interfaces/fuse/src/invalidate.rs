@@ -1,34 +1,24 @@
 //! Drops attributes, pages and inodes from the kernel's caches, and raises its size of a file.
 //!
 //! All but the first wait for locks that requests in flight hold. A worker would deadlock there, so
-//! they have their own threads.
+//! they run on other threads.
 
 use std::ffi::OsStr;
 use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, mpsc};
+use std::sync::{Arc, OnceLock, mpsc};
 
 use fuser::{INodeNo, Notifier, Session};
 use futures_channel::oneshot;
 
 use crate::daemon::spawn;
 use crate::filesystem::Bbfs;
+use crate::helpers::Helpers;
 use crate::mount::{Mount, lock};
 
-/// A page stays locked while its read waits for the cluster. That must not hold up all other files.
-const PAGE_THREADS: usize = 4;
 const FUSE_NOTIFY_STORE: i32 = 4;
-
-struct PageRequest {
-    node: u64,
-    /// The bytes to drop.
-    range: Range<u64>,
-    /// The size to raise the kernel's to afterwards, or 0.
-    size: u64,
-    done: oneshot::Sender<()>,
-}
 
 /// The kernel's `fuse_out_header` and `fuse_notify_store_out`.
 #[repr(C)]
@@ -44,53 +34,36 @@ struct StoreNotification {
 
 struct Channels {
     notifier: Notifier,
-    pages: mpsc::Sender<PageRequest>,
+    device: Arc<OwnedFd>,
     evict: mpsc::SyncSender<()>,
 }
 
 /// Sends invalidations to the kernel. An error means that the kernel has nothing to drop.
 pub struct Invalidator {
     channels: OnceLock<Channels>,
+    helpers: Helpers,
     inodes_max: usize,
     /// The number of nodes that starts the next eviction.
     threshold: AtomicUsize,
 }
 
-/// Starts the threads, once the file system is mounted.
+/// Starts to send notifications, once the file system is mounted.
 pub fn start(mount: &Arc<Mount>, session: &Session<Bbfs>) -> Result<(), String> {
     let notifier = session.notifier();
-    let (pages, page_requests) = mpsc::channel::<PageRequest>();
     let (evict, evictions) = mpsc::sync_channel(1);
-    let page_requests = Arc::new(Mutex::new(page_requests));
     let device = session.as_fd().try_clone_to_owned();
     let device = Arc::new(device.map_err(|error| format!("cannot use /dev/fuse: {error}"))?);
-    for _ in 0..PAGE_THREADS {
-        let requests = page_requests.clone();
-        let notifier = notifier.clone();
-        let device = device.clone();
-        spawn("pages", move || {
-            let next = || lock(&requests).recv().ok();
-            std::iter::from_fn(next).for_each(|request| serve_pages(request, &notifier, &device));
-        })?;
-    }
     let (owner, for_inodes) = (mount.clone(), notifier.clone());
     spawn("evict", move || evictions.iter().for_each(|()| evict_oldest(&owner, &for_inodes)))?;
-    let _ = mount.invalidator.channels.set(Channels { notifier, pages, evict });
+    let _ = mount.invalidator.channels.set(Channels { notifier, device, evict });
     Ok(())
 }
 
-fn serve_pages(request: PageRequest, notifier: &Notifier, device: &OwnedFd) {
-    let PageRequest { node, range, size, done } = request;
-    if !range.is_empty() {
-        let signed = |value: u64| i64::try_from(value).unwrap_or(0);
-        // The length 0 stands for the rest of the file.
-        let len = signed(range.end - range.start);
-        let _ = notifier.inval_inode(INodeNo(node), signed(range.start), len);
-    }
-    if size > 0 {
-        raise_size(device, node, size);
-    }
-    let _ = done.send(());
+fn drop_pages(notifier: &Notifier, node: u64, range: &Range<u64>) {
+    let Ok(start) = i64::try_from(range.start) else { return };
+    // The length 0 stands for the rest of the file.
+    let len = i64::try_from(range.end).map_or(0, |end| end - start);
+    let _ = notifier.inval_inode(INodeNo(node), start, len);
 }
 
 /// FUSE has no notification for a size. But the kernel raises the size to the end of stored data
@@ -136,8 +109,13 @@ fn evict_oldest(mount: &Mount, notifier: &Notifier) {
 }
 
 impl Invalidator {
-    pub const fn new(inodes_max: usize) -> Self {
-        Self { channels: OnceLock::new(), inodes_max, threshold: AtomicUsize::new(inodes_max) }
+    pub fn new(inodes_max: usize) -> Self {
+        Self {
+            channels: OnceLock::new(),
+            helpers: Helpers::default(),
+            inodes_max,
+            threshold: AtomicUsize::new(inodes_max),
+        }
     }
 
     /// Makes the kernel fetch a node's attributes at their next use. Does not block.
@@ -150,16 +128,26 @@ impl Invalidator {
     /// Starts to write back and drop the pages in a range of a file. The result completes when that
     /// is done.
     pub fn pages(&self, id: u64, range: Range<u64>) -> oneshot::Receiver<()> {
-        self.pages_and_size(id, range, 0)
+        self.pages_and_size(id, vec![range], 0)
     }
 
-    /// Like [`Self::pages`], and then raises the kernel's size of the file to `size`.
-    pub fn pages_and_size(&self, node: u64, range: Range<u64>, size: u64) -> oneshot::Receiver<()> {
-        let (done, completion) = oneshot::channel();
-        if let Some(channels) = self.channels.get() {
-            let _ = channels.pages.send(PageRequest { node, range, size, done });
-        }
-        completion
+    /// Like [`Self::pages`], and then raises the kernel's size of the file to `size`, unless that is 0.
+    pub fn pages_and_size(
+        &self,
+        node: u64,
+        ranges: Vec<Range<u64>>,
+        size: u64,
+    ) -> oneshot::Receiver<()> {
+        let channels = self.channels.get().map(|to| (to.notifier.clone(), to.device.clone()));
+        self.helpers.start(move || {
+            let Some((notifier, device)) = channels else { return };
+            for range in ranges.iter().filter(|range| !range.is_empty()) {
+                drop_pages(&notifier, node, range);
+            }
+            if size > 0 {
+                raise_size(&device, node, size);
+            }
+        })
     }
 
     /// Starts an eviction if `nodes` is too many.

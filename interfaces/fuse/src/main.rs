@@ -10,6 +10,7 @@ mod daemon;
 mod early_writes;
 mod filesystem;
 mod fuse_conf;
+mod helpers;
 mod id_map;
 mod interrupt;
 mod invalidate;

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-use bb_client::{ChangeNumber, ContentsVersion, Entry, Handle, Place};
+use bb_client::{ContentsVersion, Entry, Handle, Place};
 use bb_proto::Fid;
 use bb_proto::meta::Attributes;
 use bb_runtime::Instant;
@@ -93,13 +93,14 @@ pub struct Node {
     pub cached_opens: u32,
     /// Number of opens through which a mapping can make pages dirty.
     pub mappable_opens: u32,
+    /// Number of opens with close-to-open consistency.
+    pub unclaimed_opens: u32,
+    /// True if the kernel has read pages since the first of the opens. A mapping or a splice does that
+    /// for any open.
+    pub has_read_pages: bool,
     /// True once a process has requested a lock.
     pub was_locked: bool,
     pub kernel: KernelFile,
-    /// The kernel's attributes, and the pages in use, have all changes up to this number.
-    pub change_number: Option<ChangeNumber>,
-    /// Like `change_number`, but it also covers the pages that no open uses at present.
-    pub pages_number: Option<ChangeNumber>,
     /// The contents in the kernel's page cache, if they are known.
     pub version: Option<ContentsVersion>,
     /// The values of [`Nodes::clock`] at the last change through this mount, and the last lookup.

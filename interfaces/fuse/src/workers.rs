@@ -40,10 +40,6 @@ pub struct Worker {
     pub directories: RefCell<BTreeMap<u64, Rc<OpenDirectory>>>,
     pub parked: ParkedFiles,
     pub turns: Turns,
-    /// Orders the drops of a file's outdated pages.
-    pub page_turns: Turns,
-    /// True while a task polls the open files for changes.
-    pub is_following: Cell<bool>,
     /// The requests in progress, by their id. A message interrupts one.
     requests: RefCell<BTreeMap<u64, oneshot::Sender<()>>>,
     handles: Cell<u64>,
@@ -251,6 +247,7 @@ fn run(
         let client = Box::pin(connect).await.map_err(failed)?.with_cluster_ids().with_xattr_names();
         // The mount decides for each open, because a job may override its setting.
         client.set_strict(false);
+        client.set_coherent(true);
         client.set_outlives_programs();
         attach_caches(&client);
         let root = client.lookup(Place::Path(b"/")).await.map_err(|error| match error.errno() {
@@ -266,8 +263,6 @@ fn run(
             directories: RefCell::default(),
             parked: ParkedFiles::default(),
             turns: Turns::default(),
-            page_turns: Turns::default(),
-            is_following: Cell::new(false),
             requests: RefCell::default(),
             handles: Cell::new(0),
         });

@@ -156,7 +156,7 @@ impl FileService {
         let revalidation = self.ctx.revalidation(&record, &found);
         let purge = async || {
             self.purge(&record, fid).await?;
-            self.note_change(fid);
+            self.recall_holders(fid);
             for change in revalidation {
                 self.change_within(partition, tenure, fid, change).await?;
             }

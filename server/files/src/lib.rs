@@ -46,7 +46,6 @@ mod append;
 pub mod blocks;
 mod broadcast;
 mod buffered;
-mod changes;
 mod claims;
 pub mod context;
 pub mod ctime;

@@ -101,12 +101,9 @@ impl FileService {
         }
         let (recovery, now) = (self.lock_recovery(partition, fid), self.ctx.rt.now());
         let mut table = self.advisory.table.borrow_mut();
-        let reply = table
+        table
             .set(fid, (session, request.owner), request, &peer.presence, recovery, now)
-            .ok_or_else(|| {
-                Failure::new(Code::Busy, "a later lock request has overtaken this one")
-            })?;
-        Ok(LockReply { change_number: self.settled_change_number(fid, session), ..reply })
+            .ok_or_else(|| Failure::new(Code::Busy, "a later lock request has overtaken this one"))
     }
 
     pub(super) async fn test_lock(

@@ -15,7 +15,7 @@ use bb_runtime::Instant;
 use bb_runtime::sync::{Permit, Semaphore};
 use futures_util::future::{FutureExt, LocalBoxFuture};
 
-use super::changes::ChangeNumbers;
+use super::claims::writes_unclaimed;
 
 /// How long an ended session is remembered, at about 40 bytes each. This is much longer than a
 /// request can be in flight between servers or wait for a file lock.
@@ -51,7 +51,8 @@ pub struct Opens {
     /// An index by session. Every node is notified of every session's end, so ending one must not
     /// scan all opens.
     sessions: RefCell<BTreeSet<(SessionId, Fid, u64)>>,
-    pub(super) changes: RefCell<ChangeNumbers>,
+    /// An index of the opens that [write without claims](writes_unclaimed).
+    unclaimed_writers: RefCell<BTreeSet<(Fid, u64)>>,
     grace_until: std::cell::Cell<Instant>,
     /// Files that were created during the grace period, so that this node has seen all their opens.
     new_files: RefCell<BTreeSet<Fid>>,
@@ -62,13 +63,12 @@ pub struct Opens {
 }
 
 impl Opens {
-    /// Creates an empty table. Until `grace_until`, every file counts as open. The change numbers
-    /// start at `random`.
-    pub fn new(grace_until: Instant, random: u64) -> Self {
+    /// Creates an empty table. Until `grace_until`, every file counts as open.
+    pub fn new(grace_until: Instant) -> Self {
         Self {
             files: RefCell::default(),
             sessions: RefCell::default(),
-            changes: RefCell::new(ChangeNumbers::new(random)),
+            unclaimed_writers: RefCell::default(),
             grace_until: std::cell::Cell::new(grace_until),
             new_files: RefCell::default(),
             ended: RefCell::default(),
@@ -87,7 +87,7 @@ impl Opens {
         self.files.borrow_mut().retain(|(fid, _), _| !which(*fid));
         self.sessions.borrow_mut().retain(|(_, fid, _)| !which(*fid));
         self.new_files.borrow_mut().retain(|fid| !which(*fid));
-        self.changes.borrow_mut().remove_files(which);
+        self.unclaimed_writers.borrow_mut().retain(|(fid, _)| !which(*fid));
         self.assert_indexed();
     }
 
@@ -131,10 +131,8 @@ impl Opens {
             *known = Open { opener: open.opener.or(known.opener), ..open };
         };
         self.files.borrow_mut().entry((fid, open_id)).and_modify(renew).or_insert(open);
-        if before.is_none_or(|before| before.rights != open.rights) {
-            let mut changes = self.changes.borrow_mut();
-            changes.add_open(fid, open.rights);
-            before.inspect(|before| changes.remove_open(fid, before.rights));
+        if writes_unclaimed(open.rights) {
+            self.unclaimed_writers.borrow_mut().insert((fid, open_id));
         }
         let before = before.map(|before| before.session);
         if before != Some(open.session) {
@@ -158,7 +156,7 @@ impl Opens {
         if let Some(open) = self.files.borrow_mut().remove(&(fid, open_id)) {
             let was_indexed = self.sessions.borrow_mut().remove(&(open.session, fid, open_id));
             assert!(was_indexed, "an open is indexed under its session");
-            self.changes.borrow_mut().remove_open(fid, open.rights);
+            self.unclaimed_writers.borrow_mut().remove(&(fid, open_id));
         }
     }
 
@@ -177,6 +175,11 @@ impl Opens {
     /// True if an open of the file is known.
     pub fn is_known(&self, fid: Fid) -> bool {
         self.files.borrow().range((fid, 0)..).next().is_some_and(|((next, _), _)| *next == fid)
+    }
+
+    /// True if a known open of the file writes without claims.
+    pub fn has_unclaimed_writer(&self, fid: Fid) -> bool {
+        self.unclaimed_writers.borrow().range((fid, 0)..=(fid, u64::MAX)).next().is_some()
     }
 
     /// The opener of any of a session's opens of the file.
@@ -210,7 +213,7 @@ impl Opens {
         let mut wrote = BTreeMap::<Fid, bool>::new();
         for (_, fid, open_id) in sessions.extract_if(session_range, |(_, fid, _)| here(*fid)) {
             let open = files.remove(&(fid, open_id)).expect("both tables have each open");
-            self.changes.borrow_mut().remove_open(fid, open.rights);
+            self.unclaimed_writers.borrow_mut().remove(&(fid, open_id));
             *wrote.entry(fid).or_default() |= open.rights.allows(Rights::WRITE);
         }
         wrote.into_iter().collect()
@@ -288,7 +291,7 @@ mod tests {
 
     #[test]
     fn invariant_8_open_after_session_end_is_rejected() {
-        let opens = Opens::new(at(0), 0);
+        let opens = Opens::new(at(0));
         assert!(opens.add(FID, 1, open(1)));
         assert!(opens.add(FID, 2, open(2)));
         assert_eq!(opens.end_session(SessionId(1), at(10), |_| true), [(FID, false)]);
@@ -322,7 +325,7 @@ mod tests {
 
     #[test]
     fn new_file_is_exempt_from_the_grace_period_until_its_partition_moves() {
-        let opens = Opens::new(at(10), 0);
+        let opens = Opens::new(at(10));
         opens.note_created(Fid(1), at(1));
         assert!(!opens.is_open(Fid(1), at(2)) && opens.is_open(Fid(2), at(2)));
         opens.remove_files(|_| true);
@@ -331,7 +334,7 @@ mod tests {
 
     #[test]
     fn end_session_removes_only_that_sessions_opens() {
-        let opens = Opens::new(at(0), 0);
+        let opens = Opens::new(at(0));
         assert!((1..=5).all(|fid| opens.add(Fid(fid), 2, open(1))));
         assert!(opens.add(Fid(1), 1, Open { rights: Rights::WRITE, ..open(1) }));
         assert!(opens.add(Fid(2), 2, open(2)), "reclaimed by the client's next session");

@@ -91,7 +91,7 @@ pub(super) fn check_tenure(partition: &Partition, tenure: Option<u64>) -> Result
 impl FileService {
     /// Creates the service with no known opens. `grace` is how long clients have to reclaim theirs.
     pub fn new(ctx: FileContext, grace: Duration) -> Rc<Self> {
-        let opens = Opens::new(ctx.rt.now() + grace, ctx.rt.random_u64());
+        let opens = Opens::new(ctx.rt.now() + grace);
         let (locks, background_tasks) = (FileLocks::default(), RefCell::default());
         let finishing = Semaphore::new(BACKGROUND_TASKS_MAX);
         let names = Rc::default();
@@ -191,7 +191,6 @@ impl FileService {
                     }
                     encode(&state)
                 }
-                Kind::FileChanges => encode(&self.change_numbers(&decode(body)?)?),
                 Kind::FileCheck => encode(&self.check_and_count(&partition, &decode(body)?).await?),
                 Kind::FilePayer => encode(&Box::pin(self.payer(&partition, decode(body)?)).await?),
                 Kind::FileCacheable => {
@@ -206,6 +205,9 @@ impl FileService {
                 Kind::Claim => encode(&self.serve_claim(&partition, peer, &decode(body)?)?),
                 Kind::ClaimWatch => {
                     encode(&self.serve_claim_watch(&partition, peer, &decode(body)?).await?)
+                }
+                Kind::ReadersWatch => {
+                    encode(&self.serve_readers_watch(peer, &decode(body)?).await?)
                 }
                 Kind::FileRenamed => encode(&self.note_rename(&partition, &decode(body)?).await?),
                 Kind::FileRetain => {
@@ -258,14 +260,11 @@ impl FileService {
                 return host.clone().handle(request).await;
             };
             if open_id == 0 {
-                let response = host.clone().handle(request).await;
-                self.note_change(fid);
-                return response;
+                return host.clone().handle(request).await;
             }
             let partition = host.addressed(&request.header)?;
             let named = self.make_name_durable(&partition, fid);
             let (response, named) = join(host.clone().handle(request), named).await;
-            self.note_change(fid);
             let response = response?;
             if let Err(failure) = named {
                 tracing::debug!(
@@ -276,7 +275,7 @@ impl FileService {
                 return Ok(response);
             }
             self.opens.remove(fid, open_id);
-            self.claims.borrow_mut().end_holder(fid, open_id);
+            self.claims.borrow_mut().end_writer(fid, open_id);
             if let Some(record) = self.record(&partition, fid) {
                 self.after_close(&partition, fid, &record);
             }
@@ -303,17 +302,11 @@ impl FileService {
         fid: Fid,
         change: FileChange,
     ) -> Result<FileOutcome, Failure> {
-        let changes_contents = matches!(
-            change,
-            FileChange::TruncateBegin { .. }
-                | FileChange::TruncateDone { .. }
-                | FileChange::Rebase { .. }
-                | FileChange::SetEmptied
-        );
+        let is_external = matches!(change, FileChange::Rebase { .. } | FileChange::SetEmptied);
         let mutation = Mutation::File(FileMutation { fid, change });
         let outcome = partition.submit_within(tenure, ServiceClass::Client, mutation).await;
-        if changes_contents {
-            self.note_change(fid);
+        if is_external {
+            self.recall_holders(fid);
         }
         match outcome?.file()? {
             FileOutcome::Rejected(rejection) => Err(rejection_to_failure(rejection)),
@@ -591,7 +584,6 @@ impl FileService {
                     open.session != session
                         && open.rights.allows(Rights::WRITE) != rights.allows(Rights::WRITE)
                 }),
-                change_number: self.settled_change_number(fid, session),
                 mtime_ns: record.shown_mtime_ns(),
                 is_settled: !is_quarantined
                     && !self.has_writer(fid)
@@ -712,9 +704,6 @@ impl FileService {
             let (epoch, size) = (TruncateEpoch(request.epoch), request.size);
             let raise = FileChange::RaiseSize { epoch, size, mtime_ns: request.mtime_ns };
             self.change(partition, fid, raise).await?;
-        }
-        if changes {
-            self.note_change(fid);
         }
         if request.durable_name {
             // Size and mtime are already logged, even if this fails.
@@ -870,7 +859,7 @@ impl FileService {
             let Some(partition) = at(fid) else { continue };
             if wrote {
                 self.recover_size(partition, fid).await;
-                self.note_change(fid);
+                self.recall_readers(fid);
             }
             if let Some(record) = self.record(partition, fid) {
                 self.after_close(partition, fid, &record);

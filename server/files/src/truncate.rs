@@ -131,6 +131,7 @@ impl FileService {
             let (session, process) = (Truncate::RESET, self.ctx.process());
             let begin = FileChange::TruncateBegin { size, session, sequence, process };
             self.change_within(partition, tenure, fid, begin).await?;
+            self.recall_holders(fid);
             self.finish_truncate(partition, fid)
                 .await
                 .inspect_err(|_| self.finish_later(partition, fid))

@@ -39,7 +39,7 @@ impl FileService {
     /// Ends an open that has nothing to report.
     pub fn close(self: &Rc<Self>, partition: &Rc<Partition>, fid: Fid, open_id: u64) {
         self.opens.remove(fid, open_id);
-        self.claims.borrow_mut().end_holder(fid, open_id);
+        self.claims.borrow_mut().end_writer(fid, open_id);
         if let Some(record) = self.record(partition, fid) {
             self.after_close(partition, fid, &record);
         }

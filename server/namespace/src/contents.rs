@@ -52,8 +52,12 @@ impl Reader {
             _ => self.read(capability, size, file.start.as_ref()).await,
         };
         let (ctx, open_id) = (self.ctx.clone(), file.open_id);
-        let close =
-            FileSize { capability: file.capability.clone(), open_id, ..FileSize::default() };
+        let close = FileSize {
+            capability: file.capability.clone(),
+            open_id,
+            ends_holder: open_id,
+            ..FileSize::default()
+        };
         // If this fails, the open ends with the client's session.
         self.ctx.rt.spawn(async move {
             drop(ctx.call_file::<_, FileState>(Kind::FileClose, capability.fid, &close).await);

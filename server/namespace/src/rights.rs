@@ -54,16 +54,14 @@ impl FileAccess {
         had.after_exchange().allows(wanted).then_some((proof, had))
     }
 
-    /// The rights for an open's access mode. A writer may claim once all servers can serve that.
+    /// The rights for an open's access mode. It may claim once all servers can serve that.
     pub(super) fn access_for(&self, request: &Request, op: &OpOpen) -> Rights {
         let mut access = access_of(op.flags);
         if access.allows(Rights::WRITE) && request.credentials.uid == 0 {
             access = access.with(Rights::KEEP_SET_ID).with(Rights::DEFERRED_WRITE);
         }
-        let claims = request.claims
-            && op.reopen.is_none()
-            && access.allows(Rights::WRITE)
-            && self.ctx.shared.map().has_format_19();
+        let asks = if access.allows(Rights::WRITE) { request.claims } else { request.claims_reads };
+        let claims = asks && op.reopen.is_none() && self.ctx.shared.map().has_format_19();
         if claims { access.with(Rights::CLAIM) } else { access }
     }
 

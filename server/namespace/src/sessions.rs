@@ -1,6 +1,6 @@
 //! Session handlers and lease expiry. Every namespace request enters here.
 
-use std::cell::{OnceCell, RefCell};
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
@@ -12,8 +12,8 @@ use bb_files::{FileContext, FileService};
 use bb_partition::session::{SessionChange, SessionMutation, SessionOutcome};
 use bb_partition::{Mutation, Partition};
 use bb_proto::meta::{
-    Done, Namespace as Request, SessionOpen, SessionOpenReply, SessionRenew, SessionRenewReply,
-    decode, encode,
+    Done, Namespace as Request, SessionClient, SessionOpen, SessionOpenReply, SessionRenew,
+    SessionRenewReply, decode, encode,
 };
 use bb_proto::session_of_key;
 use bb_proto::{Code, Failure, Kind, PartitionId, ServiceClass, SessionId, partition_of_session};
@@ -52,9 +52,11 @@ pub struct SessionService {
     /// The expiry checks since each session's last request. Unlike the clock, this count stands
     /// still while the server is frozen and cannot receive renewals.
     silence: RefCell<BTreeMap<SessionId, u32>>,
-    /// Only in an instance: the connection of each session's last request. A stopped program renews
-    /// nothing, but its connection stays open, and it holds up no other user.
-    connections: OnceCell<RefCell<BTreeMap<SessionId, Weak<Peer>>>>,
+    /// The connection of each session's last request. A stopped program renews nothing, but its
+    /// connection stays open.
+    connections: RefCell<BTreeMap<SessionId, Weak<Peer>>>,
+    /// True in an instance, where a stopped program keeps its session: it holds up no other user.
+    follows_connections: Cell<bool>,
     ledger: Ledger,
     limits: Limits,
 }
@@ -83,7 +85,8 @@ impl SessionService {
             files,
             lease,
             silence: RefCell::default(),
-            connections: OnceCell::new(),
+            connections: RefCell::default(),
+            follows_connections: Cell::new(false),
             ledger,
             limits,
         })
@@ -140,13 +143,11 @@ impl SessionService {
                 }
             }
             self.renew_lease(session);
+            let lease = if self.follows_connections.get() { JOB_LEASE } else { self.lease };
             let reply = SessionOpenReply {
                 session: session.0,
                 tick: self.ctx.shared.tick().0,
-                lease_ms: u32::try_from(
-                    self.connections.get().map_or(self.lease, |_| JOB_LEASE).as_millis(),
-                )
-                .unwrap_or(u32::MAX),
+                lease_ms: u32::try_from(lease.as_millis()).unwrap_or(u32::MAX),
                 mount_point: self.ctx.bfs.mount_point().unwrap_or_default().to_owned(),
                 uid,
                 gid,
@@ -215,6 +216,12 @@ impl SessionService {
                         trees: self.tree_digest(),
                         rules,
                     })))
+                }
+                Kind::SessionClient => {
+                    let message: SessionRenew = decode(&request.body)?;
+                    let peer = self.connected_peer(SessionId(message.session));
+                    let description = peer.map(|peer| peer.describe());
+                    Ok(Response::body(encode(&SessionClient { description })))
                 }
                 // From a server, this ends the session's opens in one partition.
                 Kind::SessionClose if request.peer.role == Role::Server => {
@@ -286,17 +293,23 @@ impl SessionService {
 
     /// Applies the rules of an ad hoc instance: a session lasts while its connection is open.
     pub fn follow_connections(&self) {
-        self.connections.get_or_init(RefCell::default);
+        self.follows_connections.set(true);
     }
 
     fn note_connection(&self, session: SessionId, peer: &Rc<Peer>) {
-        if let Some(connections) = self.connections.get() {
-            connections.borrow_mut().insert(session, Rc::downgrade(peer));
-        }
+        self.connections.borrow_mut().insert(session, Rc::downgrade(peer));
+    }
+
+    fn connected_peer(&self, session: SessionId) -> Option<Rc<Peer>> {
+        self.connections.borrow().get(&session)?.upgrade()
     }
 
     fn check_interval(&self) -> Duration {
-        self.connections.get().map_or(self.lease / CHECKS_PER_LEASE, |_| JOB_CHECK_INTERVAL)
+        if self.follows_connections.get() {
+            JOB_CHECK_INTERVAL
+        } else {
+            self.lease / CHECKS_PER_LEASE
+        }
     }
 
     /// Gives each session of a newly served partition a full lease.
@@ -316,8 +329,8 @@ impl SessionService {
         let mut silence = self.silence.borrow_mut();
         let checks = silence.entry(session).or_default();
         *checks += 1;
-        let peer = self.connections.get().and_then(|all| all.borrow().get(&session).cloned());
-        let limit = match peer {
+        let peer = self.connections.borrow().get(&session).cloned();
+        let limit = match peer.filter(|_| self.follows_connections.get()) {
             Some(peer) if peer.strong_count() > 0 => {
                 *checks = 0;
                 return false;
@@ -339,9 +352,10 @@ impl SessionService {
         boxed(|| async move {
             loop {
                 self.ctx.rt.sleep(self.check_interval()).await;
-                if let Some(connections) = self.connections.get() {
-                    connections.borrow_mut().retain(|id, _| self.silence.borrow().contains_key(id));
-                }
+                // A stopped program's claims outlive its session.
+                self.connections.borrow_mut().retain(|id, peer| {
+                    peer.strong_count() > 0 || self.silence.borrow().contains_key(id)
+                });
                 for partition in &served() {
                     let open: Vec<SessionId> = {
                         let state = partition.state();

@@ -1,4 +1,4 @@
-//! Claims on byte ranges, which keep the writers of a file coherent. See invariant 27 (claims).
+//! Claims on byte ranges, which keep the opens of a file coherent. See invariant 27 (claims).
 //!
 //! A *holder* is one client's use of one file. It has at most one [`ClaimRequest`] and one
 //! [`ClaimWatch`] in flight.
@@ -18,6 +18,8 @@ pub const CLAIM_SILENCE: Duration = Duration::from_secs(8);
 pub const CLAIM_RANGES_MAX: usize = 8_192;
 /// The most entries in [`ClaimRequest::wants`].
 pub const CLAIM_WANTS_MAX: usize = 1_024;
+/// The most entries in [`ReadersWatch::holders`].
+pub const WATCHED_READERS_MAX: usize = 1_024;
 /// All offsets of a file.
 pub const WHOLE_FILE: Range<u64> = 0..u64::MAX;
 
@@ -73,6 +75,13 @@ pub struct ClaimWant {
     /// newer than its ticket, so that a busy writer cannot starve it.
     #[prost(uint64, tag = "3")]
     pub ticket: u64,
+    /// The call comes from a read-only open. It never costs a stopped writer its data.
+    #[prost(bool, tag = "4")]
+    pub is_read_only: bool,
+    /// The bytes go into a page cache. A read then waits until it gets a shared claim. The primary
+    /// also confirms the size, because the pages may refer to later ones.
+    #[prost(bool, tag = "5")]
+    pub is_for_pages: bool,
 }
 
 /// The claims that a holder had, for a primary that does not know it.
@@ -95,10 +104,11 @@ pub struct Reclaim {
 /// Releases, renews and requests claims. The primary replies at once.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct ClaimRequest {
-    /// The permission to write the file.
+    /// The permission of an open. Only a holder whose wants are all read-only may lack the right to
+    /// write.
     #[prost(message, required, tag = "1")]
     pub capability: PCapability,
-    /// The holder's id, which is that of one of its opens.
+    /// The holder's id.
     #[prost(fixed64, tag = "2")]
     pub holder: u64,
     /// Rises with each attempt. The primary ignores a request that a later one has overtaken.
@@ -107,7 +117,7 @@ pub struct ClaimRequest {
     /// The [`ClaimReply::stamp`] of the holder's claims, or 0 if it has none.
     #[prost(fixed64, tag = "4")]
     pub stamp: u64,
-    /// The holder no longer uses these bytes. A shared claim that overlaps them ends as a whole.
+    /// The holder no longer uses these bytes. A claim for appends that overlaps them ends as a whole.
     #[prost(message, repeated, tag = "5")]
     pub releases: Vec<ClaimRange>,
     /// The calls that wait.
@@ -131,7 +141,7 @@ pub struct ClaimRequest {
 /// Renews a holder's claims, and waits until it has a reason to send a [`ClaimRequest`].
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct ClaimWatch {
-    /// The permission to write the file.
+    /// As in a [`ClaimRequest`].
     #[prost(message, required, tag = "1")]
     pub capability: PCapability,
     /// The holder's id.
@@ -143,6 +153,39 @@ pub struct ClaimWatch {
     /// The longest wait, in milliseconds.
     #[prost(uint32, tag = "4")]
     pub wait_ms: u32,
+}
+
+/// One holder in a [`ReadersWatch`]. Only that holder knows its stamp, so it needs no capability.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct WatchedReader {
+    /// Its file.
+    #[prost(message, required, tag = "1")]
+    pub fid: PFid,
+    /// Its id.
+    #[prost(fixed64, tag = "2")]
+    pub holder: u64,
+    /// The [`ClaimReply::stamp`] of its claims.
+    #[prost(fixed64, tag = "3")]
+    pub stamp: u64,
+}
+
+/// Renews the claims of holders that only read, and waits until any of them has a recall.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct ReadersWatch {
+    /// The holders, whose files are in one partition.
+    #[prost(message, repeated, tag = "1")]
+    pub holders: Vec<WatchedReader>,
+    /// The longest wait, in milliseconds.
+    #[prost(uint32, tag = "2")]
+    pub wait_ms: u32,
+}
+
+/// The reply to a [`ReadersWatch`].
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct ReadersWatchReply {
+    /// For each holder: false if it has a recall, or if its stamp is unknown.
+    #[prost(bool, repeated, tag = "1")]
+    pub is_renewed: Vec<bool>,
 }
 
 /// The size of a file, with the truncate epoch in which it applies.
@@ -175,9 +218,9 @@ pub struct ClaimReply {
     /// The new exclusive claims.
     #[prost(message, repeated, tag = "5")]
     pub granted: Vec<ClaimRange>,
-    /// A claim for cached reads, which replaces any earlier one.
-    #[prost(message, optional, tag = "6")]
-    pub read: Option<ClaimRange>,
+    /// The new shared claims, for cached reads.
+    #[prost(message, repeated, tag = "6")]
+    pub read: Vec<ClaimRange>,
     /// The start of the holder's claim for appends, if the request has gained one.
     #[prost(uint64, optional, tag = "7")]
     pub append_from: Option<u64>,
@@ -191,6 +234,16 @@ pub struct ClaimReply {
     /// The reclaimed claims may have been broken, so the holder must not commit its data.
     #[prost(bool, tag = "10")]
     pub is_broken: bool,
+    /// False for a primary of protocol 21, which keeps only one shared claim for each holder.
+    #[prost(bool, tag = "11")]
+    pub keeps_all_reads: bool,
+    /// Describes a writer that is in the way of a read-only want, and is connected but silent.
+    #[prost(string, optional, tag = "12")]
+    pub stopped_writer: Option<String>,
+    /// Readers have just delayed a writer. The holder must not repeat its read-only wants for this
+    /// many microseconds.
+    #[prost(uint32, tag = "13")]
+    pub pause_us: u32,
 }
 
 /// A holder that a primary had when it handed over its partition.
@@ -208,6 +261,9 @@ pub struct FormerHolder {
     /// Its claims are unbroken, whatever fences the file has had.
     #[prost(bool, tag = "4")]
     pub is_unbroken: bool,
+    /// The session of its latest request.
+    #[prost(fixed64, tag = "5")]
+    pub session: u64,
 }
 
 /// All holders of a partition, from a primary that grants no further claim.

@@ -38,7 +38,7 @@ pub struct FileHandle {
     #[prost(message, optional, tag = "13")]
     pub contents: Option<ContentsState>,
     /// If not 0: the open has a claim on the whole file, with this [`super::ClaimReply::stamp`].
-    /// The id of its holder is `open_id`.
+    /// It is shared if the open is read-only. The id of its holder is `open_id`.
     #[prost(fixed64, tag = "14")]
     pub claim_stamp: u64,
 }
@@ -62,34 +62,10 @@ pub struct ContentsState {
     /// Present if the open holds off writers: the bytes that the backing file lacks.
     #[prost(uint64, optional, tag = "5")]
     pub held_unsynced_bytes: Option<u64>,
-    /// See [`FileChangesReply::numbers`]. It is also 0 while another session has claims, because
-    /// that may have committed data which it has not reported yet.
-    #[prost(fixed64, tag = "6")]
-    pub change_number: u64,
     /// For a reader, whether another session has the file open for writing. For a writer, whether
     /// another has it open only for reading.
     #[prost(bool, tag = "7")]
     pub has_counterpart: bool,
-}
-
-/// The most files in one [`FileChanges`].
-pub const CHANGES_FILES_MAX: usize = 1_024;
-
-/// Asks whether the contents of open files have changed. See invariant 28 (read-only opens).
-#[derive(Clone, PartialEq, Eq, Message)]
-pub struct FileChanges {
-    /// The files.
-    #[prost(message, repeated, tag = "1")]
-    pub fids: Vec<PFid>,
-}
-
-/// The reply to [`FileChanges`].
-#[derive(Clone, PartialEq, Eq, Message)]
-pub struct FileChangesReply {
-    /// Each file's *change number*, which differs after every reported change of its contents. It is
-    /// 0 if the primary cannot tell: it knows no open of the file, or a writer does not claim.
-    #[prost(fixed64, repeated, tag = "1")]
-    pub numbers: Vec<u64>,
 }
 
 /// An open that a lookup has made delays new writers of its file for this long, or until its close.

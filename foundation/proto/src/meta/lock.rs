@@ -112,7 +112,4 @@ pub struct LockReply {
     /// True if that owner is in the caller's session.
     #[prost(bool, tag = "4")]
     pub is_local: bool,
-    /// For `SetLocks`: as [`ContentsState::change_number`](super::ContentsState::change_number).
-    #[prost(fixed64, tag = "5")]
-    pub change_number: u64,
 }

@@ -282,6 +282,14 @@ pub struct SessionRenewReply {
     pub rules: u64,
 }
 
+/// The reply to [`crate::Kind::SessionClient`].
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct SessionClient {
+    /// Describes the session's client for a log, if its connection is known to be open.
+    #[prost(string, optional, tag = "1")]
+    pub description: Option<String>,
+}
+
 /// An empty reply.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Done {}

@@ -76,6 +76,9 @@ pub struct Namespace {
     /// The lookup of one name asks for a lease, if it finds this directory.
     #[prost(message, optional, boxed, tag = "80")]
     pub leases: Option<Box<PFid>>,
+    /// A read-only open asks for [`crate::Rights::CLAIM`], and thus for a claim with its reply.
+    #[prost(bool, tag = "81")]
+    pub claims_reads: bool,
     /// The operation.
     #[prost(
         oneof = "NamespaceOp",

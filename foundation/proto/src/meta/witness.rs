@@ -33,6 +33,11 @@ impl Witness {
         }
     }
 
+    /// For how long the waiter has been asking in vain, up to its last refusal.
+    pub fn waited(&self) -> Duration {
+        self.wait.map_or(Duration::ZERO, |(first, last)| last.saturating_sub(first))
+    }
+
     /// The silence after which a holder counts as dead, if the wait has been long enough.
     pub fn break_after(&self, now: Duration) -> Option<Duration> {
         self.waited_from.map(|from| now.saturating_sub(from))

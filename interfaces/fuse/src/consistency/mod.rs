@@ -2,7 +2,6 @@
 //!
 //! A thread's setting is cached until its program changes, and never by time.
 
-mod helpers;
 mod program;
 
 use std::io;
@@ -11,10 +10,10 @@ use std::sync::atomic::AtomicU64;
 use bb_client::Consistency;
 use fuser::Errno;
 
-pub use self::helpers::Helpers;
 use self::program::Setting;
 pub use self::program::{Environment, ProgramId};
 use crate::caches::Thread;
+use crate::helpers::Helpers;
 
 /// Chooses the consistency of a mount's opens.
 pub struct Chooser {
@@ -35,6 +34,8 @@ impl Chooser {
         match self.environment_of(thread).await.map(|environment| environment.setting) {
             Ok(Setting::Chosen(chosen)) => Ok(chosen),
             Ok(Setting::Invalid) => Err(Errno::EINVAL),
+            // The program may have asked for more than the mount's setting.
+            Err(_) if self.default == Consistency::CloseToOpen => Ok(Consistency::Auto),
             Ok(Setting::Absent) | Err(_) => Ok(self.default),
         }
     }

@@ -1,7 +1,6 @@
 //! Reads and writes open files.
 
 use std::io::IoSlice;
-use std::ops::Range;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -57,6 +56,11 @@ pub struct ReadData {
 }
 
 impl ReadData {
+    /// `read` is the length and the loans of a read into `buffer`.
+    pub(super) fn new(worker: Rc<Worker>, buffer: Vec<u8>, read: (usize, Loans)) -> Self {
+        Self { worker, buffer, len: read.0, loans: read.1 }
+    }
+
     pub fn slices(&mut self) -> Vec<IoSlice<'_>> {
         self.loans.gather(&self.buffer[..self.len])
     }
@@ -100,22 +104,6 @@ impl WriteData {
 }
 
 impl FileCall {
-    /// Drops a range of the file from the page cache, if any open uses that.
-    pub(super) async fn drop_cached_pages(&self, range: Range<u64>) {
-        let id = self.open.node;
-        if lock(&self.mount.nodes).get(id).is_some_and(|node| node.cached_opens > 0) {
-            let _ = self.mount.invalidator.pages(id, range).await;
-        }
-    }
-
-    /// Makes the kernel send the pages in `range` that a mapping has changed.
-    async fn collect_mapped_pages(&self, range: Range<u64>) {
-        let id = self.open.node;
-        if lock(&self.mount.nodes).get(id).is_some_and(|node| node.mappable_opens > 0) {
-            let _ = self.mount.invalidator.pages(id, range).await;
-        }
-    }
-
     /// Prepares a transfer that bypasses the page cache. Before Linux 6.6, the kernel leaves dirty
     /// pages in its range, which a read would miss and which would later undo a write.
     pub async fn before_direct_transfer(&self, offset: u64, len: usize) {
@@ -131,25 +119,28 @@ impl FileCall {
         payer.map(|payer| self.worker.client.meter(payer.uid, payer.job.as_deref()))
     }
 
-    /// Without a payer, the opener is charged.
+    /// Has a read up to `end` fetch the size, if the kernel has seen a larger one in a stat.
+    pub(super) fn catch_up_with_kernel(&self, end: u64) {
+        let file = &self.open.file;
+        let seen =
+            lock(&self.mount.nodes).get(self.open.node).map_or(0, |node| node.attributes.size);
+        if seen.min(end) > file.size_hint() {
+            file.discard_cached_state();
+        }
+    }
+
+    /// Serves a read that bypasses the page cache. Without a payer, the opener is charged.
     pub async fn read(
         &self,
         offset: u64,
         len: usize,
         payer: Option<Payer>,
     ) -> Result<ReadData, Errno> {
-        // The kernel may have seen a larger size in a stat.
-        let known = self.open.file.size_hint();
-        let seen =
-            lock(&self.mount.nodes).get(self.open.node).map_or(0, |node| node.attributes.size);
-        if seen.min(offset + len as u64) > known && !self.open.file.is_strict() {
-            self.open.file.size().await.map_err(errno)?;
-        }
+        self.catch_up_with_kernel(offset + len as u64);
         let mut buffer = self.mount.buffers.take(len);
         let meter = self.meter(payer);
         let read = self.open.file.pread_borrowing(meter.as_ref(), &mut buffer[..len], offset).await;
-        let (len, loans) = read.map_err(errno)?;
-        Ok(ReadData { worker: self.worker.clone(), buffer, len, loans })
+        Ok(ReadData::new(self.worker.clone(), buffer, read.map_err(errno)?))
     }
 
     /// Writes the `len` bytes of `data`. `flags` are the open's current flags, or `None`
@@ -164,10 +155,12 @@ impl FileCall {
     ) -> Result<u32, Errno> {
         let (file, has) = (&self.open.file, |flag| flags.is_some_and(|flags| flags & flag != 0));
         self.open.begin_change(payer.as_ref().map(|payer| payer.uid)).await.map_err(errno)?;
+        let pass = self.pass_pages(&(offset..offset + len as u64), flags).await?;
         // The server decides where an append goes, because other hosts may append too. The write
         // reads the flag before it first waits.
         file.set_append(has(libc::O_APPEND));
         let written = self.pwrite(data, len, offset, payer).await;
+        drop(pass);
         self.end_write(len, offset);
         let written = written.map_err(errno)? as u64;
         if has(libc::O_APPEND) && self.open.is_cached {
@@ -179,10 +172,10 @@ impl FileCall {
         let is_misplaced = has(libc::O_APPEND) && file.size_hint() != offset + written;
         let range = offset..if is_misplaced { u64::MAX } else { offset + written };
         if flags.is_some() && !self.open.is_cached {
-            // Older kernels leave the pages of other opens stale after a direct write.
+            // The kernel may have read the old bytes into a page meanwhile, and older ones keep theirs.
             self.drop_cached_pages(range).await;
-        } else if is_misplaced {
-            // The kernel holds the page's lock until it has the reply.
+        } else if has(libc::O_APPEND) {
+            // No claim covers these pages. The kernel holds their locks until it has the reply.
             drop(self.mount.invalidator.pages(self.open.node, range));
         }
         u32::try_from(written).map_err(|_| Errno::EIO)
@@ -239,12 +232,7 @@ impl FileCall {
     pub async fn fsync(self) -> Result<(), Errno> {
         self.open.file.write_back().await.map_err(errno)?;
         self.open.file.fsync().await.map_err(errno)?;
-        if !self.open.is_writable() {
-            self.mount.expire_attributes(self.open.node);
-        }
-        if self.open.is_cached {
-            self.drop_cached_pages(0..u64::MAX).await;
-        }
+        self.drop_unclaimed_pages().await;
         self.open.appends.check()
     }
 

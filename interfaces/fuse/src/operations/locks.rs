@@ -37,7 +37,7 @@ impl FileCall {
                 .to_completion(async move {
                     if open.file.has_locks(owner) && open.is_cached && open.is_writable() {
                         // This writes back the pages of a mapping.
-                        self.drop_cached_pages(0..u64::MAX).await;
+                        self.drop_unclaimed_pages().await;
                     }
                     open.file.unlock(owner, range).await.map_err(errno)
                 })
@@ -56,7 +56,7 @@ impl FileCall {
         let lock = Lock { owner, range, exclusive: kind == LockType::Write, pid };
         open.file.lock(&lock, (!waits).then_some(patience)).await.map_err(errno)?;
         // The previous holder may have changed the file.
-        self.drop_outdated_pages().await;
+        self.drop_unclaimed_pages().await;
         Ok(())
     }
 

@@ -2,13 +2,13 @@
 
 mod attributes;
 mod bypass;
-mod changes;
 mod control;
 mod directories;
 mod io;
 mod locks;
 mod names;
 mod opens;
+mod pages;
 mod parked;
 mod self_copy;
 mod size;

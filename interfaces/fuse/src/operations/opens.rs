@@ -5,13 +5,13 @@
 //! the kernel repeats the call once. So that the second attempt cannot lose the same race, its
 //! lookup opens the file at once and parks it for the open that follows.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bb_client::{Consistency, Entry, File, LockOwner, Place};
+use bb_client::{Consistency, Entry, File, LockOwner, O_CLOSE_TO_OPEN, Place};
 use bb_proto::meta::Attributes;
 use bb_proto::write_back::may_be_in_tree;
 use fuser::{Errno, FileHandle, FopenFlags};
@@ -19,13 +19,16 @@ use fuser::{Errno, FileHandle, FopenFlags};
 use super::names::Found;
 use super::parked::Parked;
 use super::split_appends::SplitAppends;
-use super::{Call, FileCall, changes, errno};
+use super::{Call, FileCall, errno};
 use crate::caches::{Learned, Validity};
 use crate::mount::{SAME_CALL_TTL, lock, now};
-use crate::nodes::Name;
+use crate::nodes::{Name, Node};
 
 /// How long a file stays parked for the kernel's second attempt.
 const RETRY_TIME: Duration = Duration::from_secs(2);
+/// The longest wait of a stat for the writers of a file that this host only reads. They may be waiting
+/// for the space that the caller is about to free.
+const READER_STAT_WAIT_MAX: Duration = Duration::from_secs(1);
 /// The kernel's flag in an open for execve(2).
 const FMODE_EXEC: i32 = 0x20;
 
@@ -36,9 +39,6 @@ pub struct OpenFile {
     pub handle: u64,
     /// True if reads and writes go through the page cache.
     pub is_cached: bool,
-    /// True if the mount polls the file for changes that its cached pages hide.
-    pub follows_changes: bool,
-    pub is_polling: Cell<bool>,
     pub appends: SplitAppends,
     /// The owners that have locked through this open. The kernel does not release the locks of an
     /// open file description.
@@ -59,6 +59,10 @@ impl OpenFile {
         }
     }
 
+    fn is_close_to_open(&self) -> bool {
+        self.file.flags() & O_CLOSE_TO_OPEN != 0
+    }
+
     /// True if the access mode allows a mapping that writes to the file.
     fn is_mappable(&self) -> bool {
         self.file.flags() & libc::O_ACCMODE == libc::O_RDWR
@@ -72,6 +76,11 @@ const fn server_flags(flags: i32) -> i32 {
         kept if kept & libc::O_ACCMODE == libc::O_ACCMODE => kept & !libc::O_WRONLY,
         kept => kept,
     }
+}
+
+/// The client's flag for a consistency.
+fn flag_of(consistency: Consistency) -> i32 {
+    if consistency == Consistency::CloseToOpen { O_CLOSE_TO_OPEN } else { 0 }
 }
 
 impl Call {
@@ -102,18 +111,21 @@ impl Call {
         open.map(|open| open.file.clone()).or_else(parked)
     }
 
-    /// Waits until a node's size counts the writes of other hosts, if this one has a writer.
+    /// Waits until a node's size counts the writes of other hosts, if this one has it open.
     pub(super) async fn await_size(&self, id: u64) -> Result<(), Errno> {
-        if lock(&self.mount.nodes).get(id).is_none_or(|node| node.writers == 0) {
-            return Ok(());
+        let (fid, has_writer) = match lock(&self.mount.nodes).get(id) {
+            Some(Node { handle: Some(handle), opens: 1.., writers, .. }) => {
+                (handle.fid(), *writers > 0)
+            }
+            _ => return Ok(()),
+        };
+        let confirmed = self.client.await_size(fid);
+        if has_writer {
+            return confirmed.await.map_err(errno);
         }
-        let is_wanted = |open: &&Rc<OpenFile>| open.node == id && open.file.is_coherent();
-        let file =
-            self.worker.files.borrow().values().find(is_wanted).map(|open| open.file.clone());
-        match file {
-            Some(file) => file.await_size().await.map_err(errno),
-            None => Ok(()),
-        }
+        // A read reports the error.
+        let _ = self.worker.rt.timeout(READER_STAT_WAIT_MAX, confirmed).await;
+        Ok(())
     }
 
     /// If this lookup belongs to the second attempt of an open: opens and parks the file.
@@ -147,11 +159,12 @@ impl Call {
                 && !(file.has_counterpart() && held_until.is_some())
         });
         let consistency = self.consistency(kernel_flags).await?;
+        let flags = flags | flag_of(consistency);
         if let Some(Parked { file, number, held_until, .. }) = parked {
             self.apply_consistency(&file, consistency).await?;
             let learned =
                 held_until.map_or(Learned::Nothing, |until| Learned::Held { until, open: number });
-            return Ok(self.register(id, file, kernel_flags, consistency, learned));
+            return Ok(self.register(id, file, kernel_flags, learned));
         }
         let inode = lock(&self.mount.nodes).shown_number(id);
         let (name, size, named) = {
@@ -188,10 +201,7 @@ impl Call {
         if let (Err(Errno::ESTALE), Some(name)) = (&opened, name) {
             lock(walk).note_stale_open(name, flags, now());
         }
-        let mut file = opened?;
-        if flags & libc::O_ACCMODE == libc::O_RDONLY && consistency == Consistency::Auto {
-            file = Box::pin(self.follow_library(&self.target, file)).await;
-        }
+        let file = opened?;
         self.apply_consistency(&file, consistency).await?;
         let known = lock(&self.mount.nodes).get(id).map(|node| node.attributes);
         let learned = match known.zip(attributes) {
@@ -201,7 +211,15 @@ impl Call {
             }
             _ => Learned::Nothing,
         };
-        Ok(self.register(id, Rc::new(file), kernel_flags, consistency, learned))
+        // The open has made the file's writers commit, so the size of the lookup may be too small.
+        let may_have_grown = file.has_counterpart() && flags & libc::O_ACCMODE == libc::O_RDONLY;
+        let (handle, flags) = self.register(id, Rc::new(file), kernel_flags, learned);
+        if may_have_grown {
+            let open = self.worker.file(handle)?;
+            let call = FileCall { mount: self.mount.clone(), worker: self.worker.clone(), open };
+            Box::pin(call.raise_size(&(0..0))).await;
+        }
+        Ok((handle, flags))
     }
 
     async fn consistency(&self, kernel_flags: i32) -> Result<Consistency, Errno> {
@@ -213,19 +231,7 @@ impl Call {
     }
 
     async fn apply_consistency(&self, file: &File, chosen: Consistency) -> Result<(), Errno> {
-        let is_strict = match chosen {
-            Consistency::CloseToOpen => {
-                file.make_close_to_open();
-                false
-            }
-            // The clients of a mount with another setting claim nothing.
-            Consistency::Auto => {
-                self.mount.consistency.default != Consistency::Auto
-                    && file.flags() & libc::O_ACCMODE != libc::O_RDONLY
-            }
-            _ => true,
-        };
-        if is_strict {
+        if chosen == Consistency::Strict {
             Box::pin(file.make_strict()).await.map_err(errno)?;
             self.mount.consistency.strict_opens.fetch_add(1, Ordering::Relaxed);
         }
@@ -260,7 +266,8 @@ impl Call {
             | libc::O_CREAT
             | kernel_flags & (libc::O_EXCL | libc::O_TRUNC);
         let consistency = self.consistency(kernel_flags).await?;
-        let opened = self.open_target(self.target.clone(), flags, mode).await;
+        let opened =
+            self.open_target(self.target.clone(), flags | flag_of(consistency), mode).await;
         lock(&self.mount.nodes).note_change(name.0);
         // The name may have appeared since the kernel looked for it. The kernel must find it itself
         // if it is not a regular file, or if it is a node of another worker.
@@ -274,7 +281,7 @@ impl Call {
         {
             return Err(Errno::ESTALE);
         }
-        Ok(self.register_new(name, &entry, file, kernel_flags, consistency))
+        Ok(self.register_new(name, &entry, file, kernel_flags))
     }
 
     /// Creates a file without a name in the directory `parent`, which is the target.
@@ -286,10 +293,10 @@ impl Call {
     ) -> Result<(Found, FileHandle, FopenFlags), Errno> {
         let flags = server_flags(kernel_flags) | libc::O_TMPFILE | kernel_flags & libc::O_EXCL;
         let consistency = self.consistency(kernel_flags).await?;
+        let flags = flags | flag_of(consistency);
         let (file, entry) = self.open_target(self.target.clone(), flags, mode).await?;
         self.apply_consistency(&file, consistency).await?;
-        let created =
-            self.register_new((parent, [].into()), &entry, file, kernel_flags, consistency);
+        let created = self.register_new((parent, [].into()), &entry, file, kernel_flags);
         lock(&self.mount.nodes).set_name(created.0.attributes.ino.0, None);
         Ok(created)
     }
@@ -300,12 +307,10 @@ impl Call {
         entry: &Entry,
         file: File,
         kernel_flags: i32,
-        consistency: Consistency,
     ) -> (Found, FileHandle, FopenFlags) {
         let found = self.found(name, entry, self.worker.index);
         let id = found.attributes.ino.0;
-        let (handle, flags) =
-            self.register(id, Rc::new(file), kernel_flags, consistency, Learned::Nothing);
+        let (handle, flags) = self.register(id, Rc::new(file), kernel_flags, Learned::Nothing);
         // The threads of an invisible pid namespace cannot be told apart.
         if let Some(node) = lock(&self.mount.nodes).get(id).filter(|_| self.caller.pid != 0) {
             node.validity =
@@ -320,7 +325,6 @@ impl Call {
         id: u64,
         file: Rc<File>,
         kernel_flags: i32,
-        consistency: Consistency,
         learned: Learned,
     ) -> (FileHandle, FopenFlags) {
         let is_cached = match file.flags() & libc::O_ACCMODE {
@@ -335,15 +339,9 @@ impl Call {
             _ => !self.mount.can_map_direct_files.load(Ordering::Relaxed),
         };
         let handle = self.worker.new_handle();
-        // The pages of a writer are checked before each read.
-        let follows_changes = is_cached && consistency == Consistency::Auto && !file.is_coherent();
-        if follows_changes {
-            changes::follow(&self.mount, &self.worker);
-        }
+        self.attach_pages(id, &file);
         let open = OpenFile {
             handle,
-            follows_changes,
-            is_polling: Cell::new(false),
             file,
             node: id,
             is_cached,
@@ -359,16 +357,21 @@ impl Call {
         if let Some(node) = nodes.get(id) {
             let version =
                 open.file.version_at_open().filter(|_| !open.is_writable() && node.writers == 0);
-            let number = open.file.change_number();
+            let is_cached_reader = is_cached && !open.is_writable();
+            // Pages from an earlier open are valid if the file is unchanged, and stay so under a claim.
+            let is_unchanged = version.is_some()
+                && version == node.version
+                && (is_cached_reader && open.file.adopt_pages()
+                    || open.is_close_to_open() && node.unclaimed_opens == node.opens);
             // A file has no version while another host has it open for writing.
-            let is_unchanged = match version {
-                Some(_) => version == node.version,
-                None => number.is_some() && number == node.pages_number && node.writers == 0,
-            };
-            flags.set(FopenFlags::FOPEN_KEEP_CACHE, is_unchanged && !open.is_writable());
+            let are_pages_claimed = open.file.has_counterpart()
+                && node.unclaimed_opens < node.opens
+                && open.file.are_pages_claimed();
+            flags.set(
+                FopenFlags::FOPEN_KEEP_CACHE,
+                (is_unchanged || are_pages_claimed) && !open.is_writable(),
+            );
             node.version = version;
-            // Nothing is known of the pages that an uncached open or a writer leaves.
-            node.pages_number = number.filter(|_| is_cached && !open.is_writable());
             are_attributes_current = node.validity == Validity::TreeLease
                 && version.is_some()
                 && node.attributes.size == open.file.size_hint();
@@ -379,15 +382,14 @@ impl Call {
             // kernel keeps the attributes of an open file, but only for cached readers.
             let may_keep = self.mount.can_map_direct_files.load(Ordering::Relaxed)
                 || node.writers > 0
-                || is_cached && !open.is_writable();
-            are_attributes_current |=
-                may_keep && node.opens > 0 && number.is_some() && number == node.change_number;
+                || is_cached_reader && node.unclaimed_opens == 0;
+            are_attributes_current |= may_keep && node.opens > 0;
             if is_cached || node.cached_opens == 0 {
-                node.change_number = number;
                 node.kernel.size_at_open = open.file.size_hint();
             }
             node.opens += 1;
             node.writers += u32::from(open.is_writable());
+            node.unclaimed_opens += u32::from(open.is_close_to_open());
             let may_be_stale =
                 !self.mount.entry_timeout.is_zero() && node.writers == 0 && !open.file.is_strict();
             are_attributes_current |=
@@ -424,6 +426,7 @@ impl FileCall {
         let Self { mount, worker, open } = self;
         let (id, is_writable, is_cached) = (open.node, open.is_writable(), open.is_cached);
         let is_mappable = open.is_mappable();
+        let is_unclaimed = open.is_close_to_open();
         let (file, owners) = (open.file.clone(), open.lock_owners.take());
         let mut result = Ok(());
         for owner in flock_owner
@@ -453,6 +456,8 @@ impl FileCall {
         {
             node.opens = node.opens.saturating_sub(1);
             node.writers = node.writers.saturating_sub(is_writable.into());
+            node.unclaimed_opens = node.unclaimed_opens.saturating_sub(is_unclaimed.into());
+            node.has_read_pages &= node.opens > 0;
             node.cached_opens = node.cached_opens.saturating_sub(is_cached.into());
             node.mappable_opens = node.mappable_opens.saturating_sub(is_mappable.into());
         }

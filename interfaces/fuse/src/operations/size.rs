@@ -1,10 +1,10 @@
 //! Answers the kernel's question for a file's size, which precedes a seek or a read.
 //!
 //! The kernel discards the reply if the file meanwhile gets a write, other attributes or a
-//! notification. The call then goes on with the old size and the old pages. So the mount drops
-//! outdated pages and raises the size by notifications, which always take effect. Only the reply can
-//! lower a size.
+//! notification. The call then goes on with the old size and the old pages. So the mount raises
+//! the size by a notification, which always takes effect. Only the reply can lower a size.
 
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -14,9 +14,14 @@ use super::self_copy::refuse_size_of_self_copy;
 use super::{FileCall, errno};
 use crate::attributes::to_kernel;
 use crate::mount::lock;
+use crate::nodes::Node;
 
 /// How long an old kernel may read a file without writers from its cache before it asks again.
 const READER_SIZE_TTL: Duration = Duration::from_secs(1);
+
+/// A notification raises the size at once, but then waits for the lock of the last page. A read of
+/// pages waits this long for it, because another read may have that lock.
+const RAISE_WAIT_MAX: Duration = Duration::from_millis(100);
 
 /// The mount's knowledge of the kernel's size and pages of a file.
 #[derive(Clone, Copy, Default)]
@@ -27,9 +32,6 @@ pub struct KernelFile {
     size_expected: u64,
     /// The size at the last open, which has dropped or validated all pages, until it changes.
     pub size_at_open: u64,
-    /// The [`bb_client::File::claimed_version`] under which a kernel before Linux 6.6 has read the
-    /// pages of a writer.
-    claimed_version: Option<u64>,
 }
 
 /// The way in which a size reaches the kernel.
@@ -55,23 +57,40 @@ impl KernelFile {
         self.size_expected = self.size_expected.max(end);
     }
 
-    fn delivery(&self, size: u64, has_stale_pages: bool) -> Delivery {
+    fn delivery(&self, size: u64) -> Delivery {
         let is_known = self.size_min.is_some_and(|min| size <= min);
-        if size < self.size_expected || is_known && !has_stale_pages {
+        if size < self.size_expected || is_known {
             return Delivery::Reply;
         }
         // The page at the old end of the file has zeros in place of the new bytes.
-        Delivery::Notification { drops_pages: has_stale_pages || size != self.size_at_open }
+        Delivery::Notification { drops_pages: size != self.size_at_open }
     }
 }
 
 impl FileCall {
+    /// Raises the kernel's size to the client's, for a mapping or a splice, which do not ask for it. The
+    /// caller may be reading the pages `locked`.
+    pub(super) async fn raise_size(&self, locked: &Range<u64>) {
+        let size = self.open.file.size_hint();
+        let id = self.open.node;
+        {
+            let mut nodes = lock(&self.mount.nodes);
+            let is_larger = |node: &&mut Node| node.kernel.size_min.is_some_and(|min| min < size);
+            let Some(node) = nodes.get(id).filter(is_larger) else { return };
+            node.kernel.note_extension(size);
+        }
+        let raised = self.mount.invalidator.pages_and_size(id, Vec::new(), size);
+        if !locked.contains(&(size - 1)) {
+            let _ = self.worker.rt.timeout(RAISE_WAIT_MAX, raised).await;
+        }
+    }
+
     /// Returns the node's attributes with the current size. That needs no backing file system.
     pub async fn refresh_size(self, pid: u32) -> Result<(FileAttr, Duration), Errno> {
         let file = &self.open.file;
         let id = self.open.node;
         // The kernel asks before each read of such an open, so the claims answer if they can.
-        let is_cached_writer = self.open.is_cached && file.is_coherent();
+        let is_cached_writer = self.open.is_cached && self.open.is_writable() && file.is_coherent();
         let size = if is_cached_writer {
             file.await_size().await.map(|()| file.size_hint())
         } else {
@@ -82,32 +101,30 @@ impl FileCall {
         if size == 0 {
             refuse_size_of_self_copy(&self.mount, &self.worker.client, pid, id).await?;
         }
-        let claimed_version = if is_cached_writer { file.claimed_version() } else { None };
         let before = lock(&self.mount.nodes).get(id).ok_or(Errno::ESTALE)?.kernel;
-        let has_stale_pages = is_cached_writer
-            && (claimed_version.is_none() || claimed_version != before.claimed_version);
-        let delivery = before.delivery(size, has_stale_pages);
+        let delivery = before.delivery(size);
         if let Delivery::Notification { drops_pages } = delivery {
-            let pages = 0..if drops_pages { u64::MAX } else { 0 };
+            // Another writer has had to recall the pages that it has changed.
+            let pages =
+                Vec::from_iter((drops_pages && !file.are_pages_claimed()).then_some(0..u64::MAX));
             let _ = self.mount.invalidator.pages_and_size(id, pages, size).await;
         }
         let mut nodes = lock(&self.mount.nodes);
         let number = nodes.shown_number(id);
         let node = nodes.get(id).ok_or(Errno::ESTALE)?;
         node.attributes.size = size;
-        let mut attributes = node.attributes;
+        let attributes = node.attributes;
         if delivery == Delivery::Reply {
             node.kernel.note_reply(size);
-            // A failed write may have left the kernel with this size. A new mtime drops its pages too.
-            attributes.mtime_ns = attributes.mtime_ns.saturating_add(has_stale_pages.into());
         } else {
             node.kernel.note_extension(size);
-            node.kernel.claimed_version = claimed_version.or(node.kernel.claimed_version);
         }
         let is_asked_at_each_read = !self.mount.can_map_direct_files.load(Ordering::Relaxed)
             && node.writers == 0
             && node.cached_opens == node.opens;
-        let ttl = if is_asked_at_each_read { READER_SIZE_TTL } else { Duration::ZERO };
+        let may_keep =
+            is_asked_at_each_read && (node.unclaimed_opens == node.opens || file.adopt_pages());
+        let ttl = if may_keep { READER_SIZE_TTL } else { Duration::ZERO };
         Ok((to_kernel(number, &attributes, &self.mount.callers), ttl))
     }
 }
@@ -121,13 +138,12 @@ mod tests {
         let mut kernel = KernelFile::default();
         kernel.note_reply(10);
         kernel.note_extension(20);
-        assert_eq!(kernel.delivery(20, false), Delivery::Reply);
-        assert_eq!(kernel.delivery(20, true), Delivery::Notification { drops_pages: true });
-        assert_eq!(kernel.delivery(15, true), Delivery::Reply);
+        assert_eq!(kernel.delivery(20), Delivery::Reply);
+        assert_eq!(kernel.delivery(15), Delivery::Reply);
         // The kernel may discard this one.
         kernel.note_reply(30);
         kernel.size_at_open = 30;
-        assert_eq!(kernel.delivery(30, false), Delivery::Notification { drops_pages: false });
-        assert_eq!(kernel.delivery(40, false), Delivery::Notification { drops_pages: true });
+        assert_eq!(kernel.delivery(30), Delivery::Notification { drops_pages: false });
+        assert_eq!(kernel.delivery(40), Delivery::Notification { drops_pages: true });
     }
 }

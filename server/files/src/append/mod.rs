@@ -50,7 +50,6 @@ impl FileService {
             let mut end = FileEnd::find(self, &partition, fid, wanted.offset).await?;
             end.check_known()?;
             let outcome = end.append(host, request, commit).await;
-            self.note_change(fid);
             Ok(Response::body(encode(&end.reply(outcome?))))
         })
     }

@@ -5,19 +5,20 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bb_mutants::Mutant;
-use bb_proto::SessionId;
 use bb_proto::meta::{
     CLAIM_RANGES_MAX, CLAIM_TERM, ClaimMode, ClaimRange, ClaimReply, ClaimRequest, ClaimWant,
     WHOLE_FILE, Witness,
 };
+use bb_proto::{RangeSet, SessionId};
 use bb_runtime::Instant;
 
 use super::HolderId;
 use super::exclusive::ExclusiveClaims;
 use super::holder::Holder;
+use super::readers::{Obstacle, Pacing};
 
 /// When a holder's term has ended for certain, although its clock may be slower.
-const TERM_END: Duration = CLAIM_TERM.saturating_add(Duration::from_millis(500));
+pub(super) const TERM_END: Duration = CLAIM_TERM.saturating_add(Duration::from_millis(500));
 /// A new primary grants only reclaims for this long. The terms that its predecessor has granted
 /// end within that time, and a running holder finds the new primary.
 pub(super) const GRACE: Duration = CLAIM_TERM.saturating_add(Duration::from_secs(1));
@@ -25,6 +26,11 @@ pub(super) const GRACE: Duration = CLAIM_TERM.saturating_add(Duration::from_secs
 const TURN_LIFETIME: Duration = Duration::from_millis(1_500);
 /// Without room for claims, a holder that has more than this must first release them all.
 const RANGES_WITHOUT_ROOM_MAX: usize = 16;
+/// A holder that has more shared claims must first release them all. They count as part of its weight.
+const SHARED_RANGES_MAX: usize = 64;
+/// A reader that still renews its claims loses them if it keeps a writer waiting for this long. That
+/// leaves it time to drop many gigabytes of pages.
+const READER_RELEASE_TIME: Duration = Duration::from_secs(20);
 /// The memory of a holder, in units of one exclusive claim.
 const HOLDER_WEIGHT: usize = 8;
 /// The serial number of a reclaimed claim, which is older than every ticket.
@@ -44,12 +50,13 @@ pub(super) struct Conditions {
     pub has_room: bool,
 }
 
-/// A refused write or append. Later ones on the same bytes wait behind it.
+/// A refused want that needs a claim. Later ones that conflict with it wait behind it.
 struct Turn {
     holder: HolderId,
     want: ClaimWant,
     /// The bytes that the want needed when it was last sent.
     range: Range<u64>,
+    first_asked_at: Instant,
     asked_at: Instant,
 }
 
@@ -61,6 +68,8 @@ pub(super) struct Need {
     pub before: u64,
     /// The claims of a holder that has been silent for this long may be broken.
     pub break_after: Option<Duration>,
+    /// See [`ClaimWant::is_read_only`].
+    pub is_read_only: bool,
 }
 
 /// The work that a decision leaves to the caller.
@@ -70,6 +79,8 @@ pub(super) struct Effects {
     pub needs_fence: bool,
     /// The holders whose claims were broken.
     pub broken: Vec<HolderId>,
+    /// The writers that are in a reader's way, and have missed their term.
+    pub silent: BTreeSet<HolderId>,
 }
 
 /// A claim for appends.
@@ -84,11 +95,15 @@ pub(super) struct FileClaims {
     pub holders: BTreeMap<HolderId, Holder>,
     /// The holders that [are absent](Holder::is_absent).
     absent: BTreeSet<HolderId>,
+    /// The number of holders that [may write](Holder::may_write).
+    writer_count: usize,
     exclusive: ExclusiveClaims,
-    readers: BTreeMap<HolderId, Range<u64>>,
+    /// The shared claims of the holders that have any.
+    readers: BTreeMap<HolderId, RangeSet>,
     appenders: BTreeMap<HolderId, Appender>,
-    /// The refused writes and appends, oldest first.
+    /// Oldest first.
     turns: Vec<Turn>,
+    pacing: Pacing,
     /// The serial number of the newest claim.
     serial: u64,
     /// True while a writer that does not claim has the file open.
@@ -129,20 +144,66 @@ impl FileClaims {
     }
 
     /// Enters a holder of a former primary, which has been silent since `seen_at` at the latest.
-    pub fn add_absent(&mut self, id: HolderId, seen_at: Instant) -> &mut Holder {
-        self.add_holder(id, SessionId(0), 0, seen_at);
+    pub fn add_absent(
+        &mut self,
+        id: HolderId,
+        session: SessionId,
+        seen_at: Instant,
+    ) -> &mut Holder {
+        self.add_holder(id, session, 0, seen_at);
+        self.admit_writer(id);
         self.absent.insert(id);
         self.holder(id)
     }
 
-    /// True if this primary has heard from a holder.
-    pub fn has_present_holder(&self) -> bool {
-        self.holders.len() > self.absent.len()
+    /// Starts a holder that has a shared claim on the whole file.
+    pub fn add_reader(&mut self, id: HolderId, session: SessionId, stamp: u64, now: Instant) {
+        self.add_holder(id, session, stamp, now);
+        self.readers.entry(id).or_default().insert(WHOLE_FILE);
     }
 
-    /// The holders that are known to exist.
-    pub fn known_holders(&self) -> impl Iterator<Item = &Holder> {
-        self.holders.iter().filter(|(id, _)| **id != HolderId::UNKNOWN).map(|(_, holder)| holder)
+    /// Allows a holder to get exclusive claims.
+    pub fn admit_writer(&mut self, id: HolderId) {
+        let was_writer = std::mem::replace(&mut self.holder(id).may_write, true);
+        self.writer_count += usize::from(!was_writer);
+    }
+
+    /// True if any holder may write.
+    pub const fn has_writer(&self) -> bool {
+        self.writer_count > 0
+    }
+
+    /// Ends the holders that have only read, and have missed their term.
+    pub fn remove_expired_readers(&mut self, now: Instant) {
+        let expired =
+            self.holders.iter().filter(|(_, held)| !held.may_write && held.has_expired(now));
+        let expired: Vec<_> = expired.map(|(id, _)| *id).collect();
+        expired.into_iter().for_each(|id| self.remove_holder(id));
+    }
+
+    /// Asks all holders for all their claims.
+    pub fn recall_holders(&mut self) {
+        self.holders.values_mut().for_each(|holder| holder.recall(&WHOLE_FILE));
+    }
+
+    /// Asks the holders that have shared claims for all their claims.
+    pub fn recall_shared(&mut self) {
+        for id in self.readers.keys() {
+            self.holders.get_mut(id).expect("every claim has a holder").recall(&WHOLE_FILE);
+        }
+    }
+
+    /// Stops the holders from buffering and caching, beside a writer that does not claim.
+    pub fn make_strict(&mut self) {
+        if !std::mem::replace(&mut self.is_strict, true) {
+            self.recall_holders();
+        }
+    }
+
+    /// The holders that may write, and are known to exist.
+    pub fn known_writers(&self) -> impl Iterator<Item = &Holder> {
+        let known = self.holders.iter().filter(|(id, _)| **id != HolderId::UNKNOWN);
+        known.map(|(_, holder)| holder).filter(|holder| holder.may_write)
     }
 
     pub fn remove_holder(&mut self, id: HolderId) {
@@ -156,7 +217,25 @@ impl FileClaims {
         self.turns.retain(|turn| turn.holder != id);
         self.wake_waiters_of(id);
         self.holder(id).wake();
+        self.writer_count -= usize::from(self.holder(id).may_write);
         self.holders.remove(&id);
+    }
+
+    /// Ends a holder for a client that may write the file or, without `may_write`, only read it.
+    pub fn end_holder(&mut self, id: HolderId, may_write: bool) {
+        if may_write {
+            self.note_returning_writer(id);
+        }
+        if may_write || self.holders.get(&id).is_some_and(|holder| !holder.may_write) {
+            self.remove_holder(id);
+        }
+    }
+
+    /// Readers may have gone ahead without the data of a writer that was absent or unknown.
+    pub fn note_returning_writer(&mut self, id: HolderId) {
+        if self.holders.get(&id).is_none_or(Holder::is_absent) {
+            self.recall_shared();
+        }
     }
 
     fn wake_waiters_of(&mut self, id: HolderId) {
@@ -175,6 +254,7 @@ impl FileClaims {
     /// Gives the whole file to its only holder.
     pub fn grant_whole(&mut self, id: HolderId) {
         assert_eq!(self.holders.len(), 1, "only a file's single holder gets all of it");
+        self.admit_writer(id);
         self.exclusive.release_all(id);
         self.grant(id, &WHOLE_FILE);
     }
@@ -190,6 +270,7 @@ impl FileClaims {
     }
 
     fn grant(&mut self, id: HolderId, range: &Range<u64>) {
+        assert!(self.holders[&id].may_write, "a reader gets no exclusive claim");
         self.serial += 1;
         self.exclusive.grant(id, range, self.serial);
     }
@@ -199,8 +280,11 @@ impl FileClaims {
         let mut has_released = false;
         for range in ranges.iter().map(ClaimRange::bytes) {
             has_released |= self.exclusive.release(id, &range);
-            if self.readers.get(&id).is_some_and(|read| overlap(read, &range)) {
-                self.readers.remove(&id);
+            if let Some(read) = self.readers.get_mut(&id).filter(|read| read.overlaps(&range)) {
+                read.remove(&range);
+                if read.is_empty() {
+                    self.readers.remove(&id);
+                }
                 has_released = true;
             }
             if self.appenders.get(&id).is_some_and(|appender| appender.from < range.end) {
@@ -209,6 +293,9 @@ impl FileClaims {
             }
             self.holder(id).recalled.remove(&range);
         }
+        if self.holder(id).recalled.is_empty() {
+            self.holder(id).awaited_since = None;
+        }
         if has_released {
             self.wake_waiters_of(id);
         }
@@ -216,25 +303,35 @@ impl FileClaims {
 
     /// Gives a holder the claims that it had at a former primary, as far as they are free.
     pub fn reclaim(&mut self, id: HolderId, ranges: &[ClaimRange]) -> Vec<ClaimRange> {
-        let granted = self.free_parts(id, ranges);
+        // Readers may have gone ahead without this holder's data. They must wait for it now.
+        let read = self.read_by_others(id);
+        let displaces_readers = ranges.iter().any(|range| read.overlaps(&range.bytes()));
+        let granted = self.free_parts(id, ranges, RangeSet::default());
         for range in &granted {
             self.exclusive.grant(id, &range.bytes(), RECLAIMED);
         }
         // Appenders reclaim the same bytes. Data that is left without a claim must not wait.
-        if self.is_strict || granted != ranges {
+        if self.is_strict || granted != ranges || displaces_readers {
             self.holder(id).recall(&WHOLE_FILE);
         }
         granted
     }
 
-    /// The starts of `ranges` that a holder can get without displacing or overtaking another.
-    fn free_parts(&self, id: HolderId, ranges: &[ClaimRange]) -> Vec<ClaimRange> {
-        if ranges.is_empty() {
-            return Vec::new();
-        }
-        let mut taken = self.holders[&id].recalled.clone();
-        let readers = self.readers.iter().filter(|(holder, _)| **holder != id);
-        taken.extend(readers.map(|(_, range)| range.clone()));
+    /// The bytes of the other holders' shared claims.
+    fn read_by_others(&self, id: HolderId) -> RangeSet {
+        let others = self.readers.iter().filter(|(holder, _)| **holder != id);
+        others.flat_map(|(_, read)| read.iter()).collect()
+    }
+
+    /// The starts of `ranges` that avoid `taken`, and that a holder can get without displacing or
+    /// overtaking another writer.
+    fn free_parts(
+        &self,
+        id: HolderId,
+        ranges: &[ClaimRange],
+        mut taken: RangeSet,
+    ) -> Vec<ClaimRange> {
+        taken.extend(self.holders[&id].recalled.iter());
         let appenders = self.appenders.iter().filter(|(holder, _)| **holder != id);
         taken.extend(appenders.map(|(_, appender)| appender.from..u64::MAX));
         taken.extend(self.turns.iter().map(|turn| turn.range.clone()));
@@ -255,7 +352,8 @@ impl FileClaims {
             true => CLAIM_RANGES_MAX,
             false => RANGES_WITHOUT_ROOM_MAX,
         };
-        if self.exclusive.count_of(id) > ranges_max {
+        let shared_count = self.readers.get(&id).map_or(0, RangeSet::len);
+        if self.exclusive.count_of(id) > ranges_max || shared_count > SHARED_RANGES_MAX {
             self.holder(id).recall(&WHOLE_FILE);
         }
         let break_after = request.break_after_ms.map(Duration::from_millis);
@@ -265,16 +363,22 @@ impl FileClaims {
             let is_valid = request.stamp != 0 && (1..self.ticket()).contains(&want.ticket);
             let ticket = if is_valid { want.ticket } else { self.ticket() };
             let need = need_of(want, conditions.size, ticket, break_after);
+            let pause = (want.is_read_only && !is_valid).then(|| self.pacing.pause(conditions.now));
+            let pause = pause.unwrap_or_default();
+            reply.pause_us = reply.pause_us.max(u32::try_from(pause.as_micros()).unwrap_or(0));
+            let want = ClaimWant { ticket, ..*want };
             let is_granted = conditions.may_grant
-                && self.clear_the_way(id, want, &need, conditions.now, &mut effects);
+                && pause.is_zero()
+                && self.clear_the_way(id, &want, &need, conditions, &mut effects);
             if is_granted {
-                self.satisfy(id, &need, reply);
+                self.satisfy(id, &want, &need, conditions.size, reply);
             }
             // A reclaim can still add older claims, which the ticket covers too.
             reply.tickets.push(if is_granted { 0 } else { ticket });
         }
         self.holder(id).is_waiting = reply.tickets.iter().any(|ticket| *ticket != 0);
-        if conditions.may_grant && !self.is_strict && self.absent.is_empty() {
+        let may_write = self.holders[&id].may_write;
+        if may_write && conditions.may_grant && !self.is_strict && self.absent.is_empty() {
             self.grant_ahead(request, conditions, reply);
         }
         effects
@@ -286,8 +390,8 @@ impl FileClaims {
         if is_alone && !request.wants.is_empty() && self.holders[&id].recalled.is_empty() {
             self.grant_whole(id);
             reply.granted.push(WHOLE_FILE.into());
-        } else if terms.has_room {
-            for range in self.free_parts(id, &request.ahead) {
+        } else if terms.has_room && !request.ahead.is_empty() {
+            for range in self.free_parts(id, &request.ahead, self.read_by_others(id)) {
                 self.grant(id, &range.bytes());
                 reply.granted.push(range);
             }
@@ -306,46 +410,82 @@ impl FileClaims {
         }
     }
 
-    /// Returns true if nothing is in the way of a want. Otherwise the holder is woken when it
-    /// should ask again.
+    /// Returns true if nothing is in the way of a want, which has its ticket. Otherwise the holder is
+    /// woken when it should ask again.
     fn clear_the_way(
         &mut self,
         id: HolderId,
         want: &ClaimWant,
         need: &Need,
-        now: Instant,
+        conditions: Conditions,
         effects: &mut Effects,
     ) -> bool {
-        let blockers = self.recall(need, |holder, _| holder == id, now, effects);
-        let mut awaited = blockers.first().copied();
-        let mut is_clear = blockers.is_empty();
-        if matches!(need.mode, ClaimMode::Write | ClaimMode::Append) {
-            let is_own = |turn: &Turn| turn.holder == id && is_same(&turn.want, want);
-            let is_in_the_way = |turn: &&Turn| {
-                let are_appends = turn.want.mode == want.mode && need.mode == ClaimMode::Append;
-                turn.holder != id && overlap(&turn.range, &need.range) && !are_appends
-            };
-            let earlier = self.turns.iter().take_while(|turn| !is_own(turn));
-            let predecessor = earlier.filter(is_in_the_way).last().map(|turn| turn.holder);
-            let predecessor = predecessor.filter(|_| !Mutant::OvertakeWaitingWriter.is_active());
-            awaited = predecessor.or(awaited);
-            // Its own recalled bytes go to the other holder first.
-            is_clear &= predecessor.is_none() && !self.holders[&id].recalled.overlaps(&need.range);
-            // Behind a stopped holder, a turn would delay calls on bytes that it does not hold.
-            let is_stopped = |id: &HolderId| now.since(self.holders[id].seen_at) >= TERM_END;
-            let keeps_turn = !is_clear && !blockers.iter().any(is_stopped);
-            let turn = Turn { holder: id, want: *want, range: need.range.clone(), asked_at: now };
-            match (self.turns.iter().position(is_own), keeps_turn) {
-                (Some(at), true) => self.turns[at] = turn,
-                (None, true) => self.turns.push(turn),
-                (Some(at), false) => {
-                    self.turns.remove(at);
-                    self.wake_waiters_of(id);
-                }
-                (None, false) => {}
+        let now = conditions.now;
+        let is_own = |holder, _: &Holder| holder == id;
+        let mut blockers = self.recall(need, is_own, now, effects);
+        let mut range = need.range.clone();
+        if want.is_for_pages {
+            // The last page keeps zeros beyond the size, so that must count even the newest write.
+            let has_last_page = range.end > conditions.size;
+            let before = if has_last_page { u64::MAX } else { want.ticket };
+            let end = conditions.size..u64::MAX;
+            let size = Need { mode: ClaimMode::Check, range: end, before, ..*need };
+            blockers.extend(self.recall(&size, is_own, now, effects));
+            if has_last_page {
+                range = range.start.min(conditions.size)..u64::MAX;
             }
         }
-        if let Some(awaited) = awaited {
+        if want.is_read_only {
+            self.pacing.note_reader();
+        }
+        let needs_claim =
+            want.is_for_pages || matches!(need.mode, ClaimMode::Write | ClaimMode::Append);
+        if needs_claim {
+            let turn = Turn { holder: id, want: *want, range, first_asked_at: now, asked_at: now };
+            return self.take_turn(turn, &blockers);
+        }
+        if let Some(awaited) = blockers.first() {
+            self.holder(*awaited).waiters.insert(id);
+        }
+        blockers.is_empty()
+    }
+
+    /// Returns true if a want has no blockers and no predecessor. Otherwise it keeps its turn.
+    fn take_turn(&mut self, mut turn: Turn, blockers: &BTreeSet<HolderId>) -> bool {
+        let id = turn.holder;
+        let now = turn.asked_at;
+        let is_own = |other: &Turn| other.holder == id && is_same(&other.want, &turn.want);
+        let position = self.turns.iter().position(is_own);
+        let is_in_the_way = |other: &&Turn| {
+            let may_share =
+                other.want.mode == turn.want.mode && turn.want.mode() != ClaimMode::Write;
+            other.holder != id && overlap(&other.range, &turn.range) && !may_share
+        };
+        let earlier = &self.turns[..position.unwrap_or(self.turns.len())];
+        let predecessor = earlier.iter().rfind(is_in_the_way).map(|other| other.holder);
+        let predecessor = predecessor.filter(|_| !Mutant::OvertakeWaitingWriter.is_active());
+        // Its own recalled bytes go to the other holder first.
+        let is_clear = blockers.is_empty()
+            && predecessor.is_none()
+            && !self.holders[&id].recalled.overlaps(&turn.range);
+        // Behind a stopped holder, a turn would delay calls on bytes that it does not hold.
+        let keeps_turn = !is_clear && !blockers.iter().any(|id| self.holders[id].has_expired(now));
+        match (position, keeps_turn) {
+            (Some(at), true) => {
+                turn.first_asked_at = self.turns[at].first_asked_at;
+                self.turns[at] = turn;
+            }
+            (None, true) => self.turns.push(turn),
+            (Some(at), false) => {
+                let ended = self.turns.remove(at);
+                if !ended.want.is_read_only {
+                    self.pacing.note_writer_delay(now.since(ended.first_asked_at), now);
+                }
+                self.wake_waiters_of(id);
+            }
+            (None, false) => {}
+        }
+        if let Some(awaited) = predecessor.or_else(|| blockers.first().copied()) {
             self.holder(awaited).waiters.insert(id);
         }
         is_clear
@@ -362,17 +502,25 @@ impl FileClaims {
     ) -> BTreeSet<HolderId> {
         let mut blockers = self.recall_writers(need, &is_exempt);
         for id in blockers.clone() {
-            let seen_at = self.holders[&id].seen_at;
+            let holder = &self.holders[&id];
+            let seen_at = holder.seen_at;
             // Most files have no unknown holder, so their writers must not wait for a witness.
             let is_dead = match id {
-                HolderId::UNKNOWN => now.since(seen_at) >= GRACE,
-                _ => self.holders[&id].counts_as_dead(need.break_after, now),
+                HolderId::UNKNOWN => !need.is_read_only && now.since(seen_at) >= GRACE,
+                _ => holder.counts_as_dead(need.break_after, now),
             };
             if !is_dead {
-                continue;
-            }
-            // Within its term, the holder would have adopted the fence's epoch without asking.
-            if seen_at + TERM_END <= self.fenced_at || Mutant::BreakWithoutFence.is_active() {
+                match need.is_read_only.then(|| Obstacle::of(id, holder, now)) {
+                    Some(Obstacle::Untraceable) => {
+                        self.make_absent(id);
+                        blockers.remove(&id);
+                    }
+                    Some(Obstacle::Silent) => _ = effects.silent.insert(id),
+                    Some(Obstacle::Running) | None => {}
+                }
+            } else if seen_at + TERM_END <= self.fenced_at || Mutant::BreakWithoutFence.is_active()
+            {
+                // Within its term, the holder would have adopted the fence's epoch without asking.
                 self.remove_holder(id);
                 blockers.remove(&id);
                 effects.broken.extend((id != HolderId::UNKNOWN).then_some(id));
@@ -386,6 +534,13 @@ impl FileClaims {
             blockers.extend(self.recall_readers(need, &is_exempt, now));
         }
         blockers
+    }
+
+    /// Makes a holder reclaim if it continues. Its claims stay in the way of all writers.
+    fn make_absent(&mut self, id: HolderId) {
+        self.exclusive.release_all(id);
+        self.holder(id).stamp = 0;
+        self.absent.insert(id);
     }
 
     fn recall_writers(
@@ -415,7 +570,7 @@ impl FileClaims {
         blockers
     }
 
-    /// A claim for reads protects no data, so it simply ends with its holder's term.
+    /// A shared claim protects no data, so it simply ends with its holder's term.
     fn recall_readers(
         &mut self,
         need: &Need,
@@ -423,20 +578,43 @@ impl FileClaims {
         now: Instant,
     ) -> Vec<HolderId> {
         let mut blockers = Vec::new();
-        self.readers.retain(|id, range| {
+        let mut ended = Vec::new();
+        self.readers.retain(|id, read| {
             let holder = self.holders.get_mut(id).expect("every claim has a holder");
-            if !overlap(range, &need.range) || is_exempt(*id, holder) {
+            if !read.overlaps(&need.range) || is_exempt(*id, holder) {
                 return true;
             }
-            holder.recall(&intersection(range, &need.range));
-            let is_in_use = now.since(holder.seen_at) < TERM_END;
-            blockers.extend(is_in_use.then_some(*id));
+            if holder.may_write {
+                read.within(&need.range).for_each(|range| holder.recall(&range));
+            } else {
+                // The writer would otherwise recall the pages of a cached file one by one.
+                holder.recall(&(need.range.start..u64::MAX));
+            }
+            let waited = now.since(*holder.awaited_since.get_or_insert(now));
+            let is_in_use =
+                !holder.has_expired(now) && (holder.may_write || waited < READER_RELEASE_TIME);
+            if is_in_use {
+                blockers.push(*id);
+            } else if holder.may_write {
+                // It loses all its shared claims, and learns of that with its next reply.
+                read.iter().for_each(|range| holder.recall(&range));
+            } else {
+                ended.push(*id);
+            }
             is_in_use
         });
+        ended.into_iter().for_each(|id| self.remove_holder(id));
         blockers
     }
 
-    fn satisfy(&mut self, id: HolderId, need: &Need, reply: &mut ClaimReply) {
+    fn satisfy(
+        &mut self,
+        id: HolderId,
+        want: &ClaimWant,
+        need: &Need,
+        size: u64,
+        reply: &mut ClaimReply,
+    ) {
         match need.mode {
             ClaimMode::Write => {
                 self.grant(id, &need.range);
@@ -450,16 +628,26 @@ impl FileClaims {
                 reply.append_from = Some(appender.from);
             }
             ClaimMode::Read if !self.is_strict => {
-                if let Some(range) = self.readable_around(id, &need.range) {
-                    self.readers.insert(id, range.clone());
-                    reply.read = Some(range.into());
+                let mut around = self.readable_around(id, &need.range).unwrap_or_default();
+                if !self.holders[&id].may_write && self.has_present_writer() {
+                    // The writer's next append would have to recall the rest.
+                    around.end = around.end.min(size);
+                }
+                let pages = want.is_for_pages.then(|| need.range.clone());
+                for range in pages.into_iter().chain([around]).filter(|range| !range.is_empty()) {
+                    self.readers.entry(id).or_default().insert(range.clone());
+                    reply.read.push(range.into());
                 }
             }
             ClaimMode::Read | ClaimMode::Check => {}
         }
     }
 
-    /// The widest range that includes `range`, and that no other holder writes or waits for.
+    fn has_present_writer(&self) -> bool {
+        self.writer_count > self.absent.len()
+    }
+
+    /// The widest range that includes `range`, and that no other holder writes or waits to write.
     fn readable_around(&self, id: HolderId, range: &Range<u64>) -> Option<Range<u64>> {
         if self.exclusive.free_prefix(id, range) != *range {
             return None;
@@ -467,10 +655,9 @@ impl FileClaims {
         let mut gap = self.exclusive.gap_around(id, range);
         let appenders = self.appenders.iter().filter(|(holder, _)| **holder != id);
         gap.end = appenders.map(|(_, appender)| appender.from).fold(gap.end, u64::min);
-        let is_awaited = self.turns.iter().any(|turn| overlap(&turn.range, &gap));
-        // A new claim replaces the old one, which the holder uses until it has the reply.
-        let keeps_old = self.readers.get(&id).is_none_or(|old| intersection(old, &gap) == *old);
-        (range.end <= gap.end && !is_awaited && keeps_old).then_some(gap)
+        let mut writes = self.turns.iter().filter(|turn| turn.want.mode() != ClaimMode::Read);
+        let is_awaited = writes.any(|turn| overlap(&turn.range, &gap));
+        (range.end <= gap.end && !is_awaited).then_some(gap)
     }
 }
 
@@ -486,6 +673,7 @@ fn need_of(want: &ClaimWant, size: u64, ticket: u64, break_after: Option<Duratio
     let bytes = want.range.bytes();
     let (range, before) = match mode {
         ClaimMode::Write => (bytes, u64::MAX),
+        ClaimMode::Read if want.is_for_pages => (bytes, u64::MAX),
         ClaimMode::Append => (size..u64::MAX, u64::MAX),
         // Any write beyond the size decides whether these bytes exist.
         _ if bytes.end > size && !Mutant::IgnoreClaimsBeyondSize.is_active() => {
@@ -493,5 +681,6 @@ fn need_of(want: &ClaimWant, size: u64, ticket: u64, break_after: Option<Duratio
         }
         _ => (bytes, ticket),
     };
-    Need { mode, range, before, break_after }
+    let is_read_only = want.is_read_only && !Mutant::BreakForReader.is_active();
+    Need { mode, range, before, break_after: break_after.filter(|_| !is_read_only), is_read_only }
 }

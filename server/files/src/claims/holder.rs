@@ -4,13 +4,23 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
-use bb_proto::meta::{CLAIM_RANGES_MAX, CLAIM_SILENCE, ClaimRange, WHOLE_FILE};
+use bb_proto::meta::{CLAIM_RANGES_MAX, CLAIM_SILENCE, ClaimRange, SessionClient, WHOLE_FILE};
 use bb_proto::{RangeSet, SessionId};
 use bb_runtime::Instant;
 use bb_runtime::sync::Notify;
-use bb_transport::{Peer, Presence};
+use bb_transport::Peer;
 
 use super::HolderId;
+use super::file::TERM_END;
+
+/// What the primary knows of a holder's client.
+pub(super) enum Contact {
+    /// The peer of its latest request.
+    Direct(Peer),
+    /// It has sent this primary no request: an open or a handover has made the holder. The primary
+    /// of its session has the connection, and was last asked at this time.
+    Indirect { asked_at: Option<Instant>, client: Option<SessionClient> },
+}
 
 /// One client's use of one file. It outlives the client's session, because a job that is suspended
 /// as a whole must find its claims again.
@@ -25,8 +35,13 @@ pub(super) struct Holder {
     pub sequence: u64,
     /// When its claims were last renewed.
     pub seen_at: Instant,
-    /// The connection of its latest request. That of an open may be another server's.
-    presence: Option<Presence>,
+    pub contact: Contact,
+    /// False if it has only read. It then buffers no data, and simply ends with its term.
+    pub may_write: bool,
+    /// Since when a writer has been waiting for its shared claims.
+    pub awaited_since: Option<Instant>,
+    /// True once the log has named it as stopped.
+    pub was_reported: bool,
     /// The bytes that it has been asked for, and has not released.
     pub recalled: RangeSet,
     /// The holders that wait for this one.
@@ -47,7 +62,10 @@ impl Holder {
             is_unbroken: true,
             sequence: 0,
             seen_at: now,
-            presence: None,
+            contact: Contact::Indirect { asked_at: None, client: None },
+            may_write: false,
+            awaited_since: None,
+            was_reported: false,
             recalled: RangeSet::default(),
             waiters: BTreeSet::new(),
             is_waiting: false,
@@ -63,14 +81,23 @@ impl Holder {
 
     pub fn note_request(&mut self, peer: &Peer, now: Instant) {
         self.seen_at = now;
-        self.presence = Some(peer.presence.clone());
+        self.contact = Contact::Direct(peer.clone());
+        self.was_reported = false;
+    }
+
+    /// True once it can no longer use its claims.
+    pub fn has_expired(&self, now: Instant) -> bool {
+        now.since(self.seen_at) >= TERM_END
     }
 
     /// True if its claims may be broken. A holder that has lost its connection is not suspended, so
     /// that needs no [witness](bb_proto::meta::Witness), from which `break_after` comes.
     pub fn counts_as_dead(&self, break_after: Option<Duration>, now: Instant) -> bool {
         let silence = now.since(self.seen_at);
-        let absence = self.presence.as_ref().and_then(|presence| presence.absence(now));
+        let absence = match &self.contact {
+            Contact::Direct(peer) => peer.presence.absence(now),
+            Contact::Indirect { .. } => None,
+        };
         silence >= CLAIM_SILENCE
             && (break_after.is_some_and(|after| silence >= after)
                 || absence.is_some_and(|absence| absence >= CLAIM_SILENCE))
@@ -90,7 +117,7 @@ impl Holder {
     }
 
     /// The recalls for a reply. The list is complete, because the holder learns from it that its
-    /// claim for reads has expired.
+    /// shared claims have expired.
     pub fn recalls(&self) -> Vec<ClaimRange> {
         let recalls: Vec<_> =
             self.recalled.iter().take(CLAIM_RANGES_MAX + 1).map(ClaimRange::from).collect();

@@ -1,9 +1,11 @@
-//! Claims on byte ranges, which keep the writers of a file coherent. The primary of the file's
-//! record keeps them in memory. See invariant 27 (claims) and decision 74.
+//! Claims on byte ranges, which keep the opens of a file coherent. The primary of the file's
+//! record keeps them in memory. See invariants 27 (claims) and 28 (readers and pages), and
+//! decision 74.
 //!
 //! | module | purpose |
 //! |---|---|
 //! | `requests` | the requests of holders |
+//! | `readers` | the watches of idle readers, and the writers that are in a reader's way |
 //! | `recalls` | recalls for truncates and for writers that do not claim; fences |
 //! | `reclaims` | whether the claims that a holder had at a former primary still stand |
 //! | `handover` | the list of holders for the next primary |
@@ -15,6 +17,7 @@ mod exclusive;
 mod file;
 mod handover;
 mod holder;
+mod readers;
 mod recalls;
 mod reclaims;
 mod requests;
@@ -32,4 +35,11 @@ struct HolderId(u64);
 impl HolderId {
     /// Stands for all holders of a former primary that no handover has listed. There may be none.
     const UNKNOWN: Self = Self(0);
+    /// Stands for all readers of a former primary. A list could have thousands for each file.
+    const FORMER_READERS: Self = Self(u64::MAX);
+
+    /// True if a client may use this id.
+    fn is_valid(self) -> bool {
+        self != Self::UNKNOWN && self != Self::FORMER_READERS
+    }
 }

@@ -77,7 +77,7 @@ impl FileService {
         let is_silent =
             |holder: &Holder| holder.is_absent() || now.since(holder.seen_at) >= RENEWAL_GAP_MAX;
         table.is_in_grace(partition.id(), fid, now)
-            || table.get(fid).is_some_and(|file| file.known_holders().any(is_silent))
+            || table.get(fid).is_some_and(|file| file.known_writers().any(is_silent))
     }
 
     /// Makes a file's holders strict, if an open with these rights writes without claims. Returns
@@ -87,9 +87,7 @@ impl FileService {
             return None;
         }
         Some(self.claims.borrow_mut().change(fid, |file| {
-            if !std::mem::replace(&mut file.is_strict, true) {
-                file.holders.values_mut().for_each(|holder| holder.recall(&WHOLE_FILE));
-            }
+            file.make_strict();
             file.ticket()
         }))
     }
@@ -107,7 +105,7 @@ impl FileService {
         }
         if let Some(ticket) = self.note_writer(fid, rights) {
             Box::pin(self.await_claims(partition, fid, ticket)).await?;
-        } else if self.claims.borrow().get(fid).is_none() {
+        } else if !self.claims.borrow().get(fid).is_some_and(FileClaims::has_writer) {
             return Ok(false);
         } else if rights.allows(Rights::WRITE) {
             let writer = SessionId(open.session);
@@ -135,7 +133,13 @@ impl FileService {
     /// Such an open breaks no claim, and goes ahead without the data of a slow holder.
     pub(crate) async fn collect_writes(&self, fid: Fid, reader: SessionId) {
         let Some(before) = self.claims.borrow().get(fid).map(FileClaims::ticket) else { return };
-        let need = Need { mode: ClaimMode::Check, range: WHOLE_FILE, before, break_after: None };
+        let need = Need {
+            mode: ClaimMode::Check,
+            range: WHOLE_FILE,
+            before,
+            break_after: None,
+            is_read_only: true,
+        };
         let is_clear = || {
             let now = self.ctx.rt.now();
             // That exempts every holder whose claims could be broken.
@@ -190,7 +194,13 @@ impl FileService {
                     file.witness.break_after(clock)
                 };
             let before = if let Recaller::Open { ticket } = recaller { ticket } else { u64::MAX };
-            let need = Need { mode: ClaimMode::Write, range: WHOLE_FILE, before, break_after };
+            let need = Need {
+                mode: ClaimMode::Write,
+                range: WHOLE_FILE,
+                before,
+                break_after,
+                is_read_only: false,
+            };
             let is_exempt = |_, holder: &Holder| recaller == Recaller::Truncate(holder.session);
             let blockers = file.recall(&need, is_exempt, now, &mut effects);
             if !blockers.is_empty() {
@@ -245,6 +255,8 @@ impl FileService {
         self.claims.borrow_mut().change(fid, |file: &mut FileClaims| {
             file.fenced_at = began_at;
             file.wake_waiting();
+            // The fence may have raised the size.
+            file.recall_shared();
         });
         Ok(())
     }
@@ -264,6 +276,7 @@ impl FileService {
         if !self.claims.borrow_mut().begin_sweep(partition.id(), now) {
             return;
         }
+        self.claims.borrow_mut().remove_expired_readers(now);
         let partition_of = |fid| self.ctx.partition_of(fid, RegionIndex(0));
         let map = self.ctx.shared.map();
         let has_moved = |fid| {

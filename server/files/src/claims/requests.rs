@@ -10,7 +10,7 @@ use bb_partition::file::record::FileRecord;
 use bb_partition::replication::role::Phase;
 use bb_proto::meta::{
     CLAIM_RANGES_MAX, CLAIM_TERM, CLAIM_WANTS_MAX, ClaimMode, ClaimRange, ClaimReply, ClaimRequest,
-    ClaimWatch, ClaimedSize, FileOpen, PCapability,
+    ClaimWant, ClaimWatch, ClaimedSize, FileOpen, PCapability,
 };
 use bb_proto::{Capability, Code, Failure, Fid, Rights, SessionId};
 use bb_transport::Peer;
@@ -20,20 +20,45 @@ use super::file::{Conditions, FileClaims};
 use crate::opens::Open;
 use crate::service::{FileService, stale};
 
-/// True for a writer of a released client, and for one that is strict or close-to-open.
+/// True for a writer that has chosen close-to-open consistency, or whose client cannot claim.
 pub(crate) const fn writes_unclaimed(rights: Rights) -> bool {
     rights.after_exchange().allows(Rights::WRITE) && !rights.allows(Rights::CLAIM)
 }
 
+/// True if an open with these rights may have exclusive claims.
+const fn claims_writes(rights: Rights) -> bool {
+    rights.after_exchange().allows(Rights::CLAIM.with(Rights::WRITE))
+}
+
+/// True unless a reader may send the request.
+fn is_of_writer(request: &ClaimRequest) -> bool {
+    let is_of_reader = |want: &ClaimWant| {
+        want.is_read_only && matches!(want.mode(), ClaimMode::Check | ClaimMode::Read)
+    };
+    request.reclaim.is_some()
+        || !request.ahead.is_empty()
+        || !request.wants.iter().all(is_of_reader)
+}
+
 impl FileService {
-    fn check_holder(&self, capability: &PCapability, peer: &Peer) -> Result<Capability, Failure> {
+    /// Checks the capability of a request for the holder `id`, which `may_write` or has written.
+    fn check_holder(
+        &self,
+        capability: &PCapability,
+        id: HolderId,
+        may_write: bool,
+        peer: &Peer,
+    ) -> Result<Capability, Failure> {
         let capability = Capability::from(capability);
-        check_capability(&self.ctx.shared, &capability, Rights::CLAIM, peer)?;
-        if !capability.rights.after_exchange().allows(Rights::WRITE) {
-            return Err(Failure::new(
-                Code::Denied,
-                "a claim needs a file that is open for writing",
-            ));
+        check_capability(&self.ctx.shared, &capability, Rights(0), peer)?;
+        if !id.is_valid() {
+            return Err(Failure::new(Code::Invalid, "a claim request has an invalid holder"));
+        }
+        let mut table = self.claims.borrow_mut();
+        let has_written = table.holder(capability.fid, id).is_some_and(|holder| holder.may_write);
+        let is_reader = !may_write && !has_written && capability.rights.allows(Rights::READ);
+        if !is_reader && !claims_writes(capability.rights) {
+            return Err(Failure::new(Code::Denied, "the open does not permit this claim"));
         }
         Ok(capability)
     }
@@ -52,16 +77,12 @@ impl FileService {
         !self.opens.any(fid, is_other)
     }
 
-    fn has_unclaimed_writer(&self, fid: Fid) -> bool {
-        self.opens.changes.borrow().has_unclaimed_writer(fid)
-    }
-
     fn new_stamp(&self) -> u64 {
         self.ctx.rt.random_u64() | 1
     }
 
-    /// Gives a file's only writer all of it with its open, and returns the stamp of that claim.
-    /// Returns 0 if the writer has to ask.
+    /// Gives an open a claim on the whole file, and returns its stamp. Returns 0 if the open has to
+    /// ask: a reader if the file may have a writer, and a writer if it may have any holder.
     pub(crate) fn claim_at_open(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
@@ -70,22 +91,44 @@ impl FileService {
     ) -> u64 {
         let fid = Fid::from(open.fid);
         let session = SessionId(open.session);
-        let is_alone = Rights(open.rights).allows(Rights::CLAIM.with(Rights::WRITE))
-            && self.claims.borrow().get(fid).is_none()
-            && !self.claims.borrow().is_inherited(partition.id(), fid)
-            && self.may_grant(partition, fid, record)
-            && self.is_only_writer(fid, session)
-            && !self.has_unclaimed_writer(fid)
-            && !self.is_quarantined(partition, fid);
-        if !is_alone {
-            return self.stamp_of_open(fid, open.open_id);
+        let rights = Rights(open.rights);
+        let earlier_stamp = self.stamp_of_open(fid, open.open_id);
+        if earlier_stamp != 0 || !rights.allows(Rights::CLAIM) {
+            return earlier_stamp;
+        }
+        let id = HolderId(open.open_id);
+        let is_free = {
+            let table = self.claims.borrow();
+            if claims_writes(rights) {
+                rights.allows(Rights::WRITE)
+                    && table.get(fid).is_none()
+                    && !table.is_inherited(partition.id(), fid)
+                    && self.is_only_writer(fid, session)
+            } else {
+                let is_taken =
+                    |file: &FileClaims| file.has_writer() || file.holders.contains_key(&id);
+                !table.get(fid).is_some_and(is_taken) && table.has_room(fid)
+            }
+        };
+        if !is_free
+            || !self.may_grant(partition, fid, record)
+            || self.opens.has_unclaimed_writer(fid)
+            || self.is_quarantined(partition, fid)
+        {
+            return 0;
         }
         self.sweep_claims(partition);
-        let id = HolderId(open.open_id);
         let stamp = self.new_stamp();
+        let now = self.ctx.rt.now();
         self.claims.borrow_mut().change(fid, |file| {
-            file.add_holder(id, session, stamp, self.ctx.rt.now());
-            file.grant_whole(id);
+            if claims_writes(rights) {
+                file.add_holder(id, session, stamp, now);
+                file.grant_whole(id);
+            } else {
+                // The writer that has made the file strict has closed it.
+                file.is_strict = false;
+                file.add_reader(id, session, stamp, now);
+            }
         });
         stamp
     }
@@ -99,8 +142,10 @@ impl FileService {
 
     /// Ends the holder that a close names, if any.
     pub(crate) fn end_holder_at_close(&self, capability: &Capability, holder: u64) {
-        if holder != 0 && capability.rights.allows(Rights::CLAIM) {
-            self.claims.borrow_mut().end_holder(capability.fid, holder);
+        let id = HolderId(holder);
+        if id.is_valid() {
+            let end = |file: &mut FileClaims| file.end_holder(id, claims_writes(capability.rights));
+            self.claims.borrow_mut().change_existing(capability.fid, end);
         }
     }
 
@@ -110,15 +155,20 @@ impl FileService {
         peer: &Peer,
         request: &ClaimRequest,
     ) -> Result<ClaimReply, Failure> {
-        let Capability { fid, session, .. } = self.check_holder(&request.capability, peer)?;
-        check_request(request)?;
         let id = HolderId(request.holder);
+        let may_write = is_of_writer(request);
+        let capability = self.check_holder(&request.capability, id, may_write, peer)?;
+        let Capability { fid, session, .. } = capability;
+        check_request(request)?;
         // This precedes the admission, after which an absent holder no longer protects its bytes.
         let is_broken = self.is_reclaim_broken(partition, fid, request)?;
-        if !self.admit_claim(fid, session, peer, request)? {
+        if !self.admit_claim(&capability, peer, request)? {
             return Ok(ClaimReply::default());
         }
-        self.claims.borrow_mut().enter_unknown_holders(partition.id(), fid);
+        if may_write {
+            self.claims.borrow_mut().change(fid, |file| file.admit_writer(id));
+            self.claims.borrow_mut().enter_unknown_holders(partition.id(), fid);
+        }
         self.claims.borrow_mut().change(fid, |file| file.release(id, &request.releases));
         let record = self.record(partition, fid).filter(|record| !record.rare().dropping);
         let record = record.ok_or_else(stale)?;
@@ -136,12 +186,13 @@ impl FileService {
             epoch: record.epoch.0,
             size: has_size.then_some(size),
             is_broken,
+            keeps_all_reads: true,
             ..ClaimReply::default()
         };
         let mut table = self.claims.borrow_mut();
         let is_late = !table.is_in_grace(partition.id(), fid, conditions.now);
         let effects = table.change(fid, |file| {
-            file.is_strict = file.is_strict && self.has_unclaimed_writer(fid);
+            file.is_strict = file.is_strict && self.opens.has_unclaimed_writer(fid);
             file.holder(id).is_unbroken = !is_broken;
             if let Some(reclaim) = request.reclaim.as_ref().filter(|_| !is_broken) {
                 reply.granted = file.reclaim(id, &reclaim.ranges);
@@ -160,6 +211,7 @@ impl FileService {
         });
         table.note_broken(fid, &effects.broken);
         drop(table);
+        reply.stopped_writer = self.find_stopped(fid, &effects.silent);
         self.after_recall(partition, fid, &effects);
         self.sweep_claims(partition);
         Ok(reply)
@@ -168,11 +220,11 @@ impl FileService {
     /// Starts, renews or ends the request's holder. Returns false if it has no claims afterwards.
     fn admit_claim(
         &self,
-        fid: Fid,
-        session: SessionId,
+        capability: &Capability,
         peer: &Peer,
         request: &ClaimRequest,
     ) -> Result<bool, Failure> {
+        let Capability { fid, session, rights, .. } = *capability;
         let id = HolderId(request.holder);
         let now = self.ctx.rt.now();
         self.claims.borrow_mut().change(fid, |file: &mut FileClaims| {
@@ -181,11 +233,16 @@ impl FileService {
                 return if request.is_last { Ok(false) } else { Err(overtaken) };
             }
             if request.is_last {
-                file.remove_holder(id);
+                file.end_holder(id, claims_writes(rights));
                 return Ok(false);
             }
             if request.stamp == 0 {
-                file.is_strict |= !file.has_present_holder() && self.has_unclaimed_writer(fid);
+                if self.opens.has_unclaimed_writer(fid) {
+                    file.make_strict();
+                }
+                if request.reclaim.is_some() {
+                    file.note_returning_writer(id);
+                }
                 file.add_holder(id, session, self.new_stamp(), now);
             }
             let is_known = |stamp: u64| request.stamp == 0 || request.stamp == stamp;
@@ -208,8 +265,8 @@ impl FileService {
         peer: &Peer,
         request: &ClaimWatch,
     ) -> Result<ClaimReply, Failure> {
-        let Capability { fid, .. } = self.check_holder(&request.capability, peer)?;
         let id = HolderId(request.holder);
+        let Capability { fid, .. } = self.check_holder(&request.capability, id, false, peer)?;
         let news = self.claims.borrow_mut().change(fid, |file| {
             let holder = file.holders.get_mut(&id).filter(|known| known.stamp == request.stamp)?;
             holder.note_request(peer, self.ctx.rt.now());
@@ -242,7 +299,6 @@ fn check_request(request: &ClaimRequest) -> Result<(), Failure> {
             .wants
             .iter()
             .all(|want| has_bytes(&want.range) && ClaimMode::is_valid(want.mode))
-        && HolderId(request.holder) != HolderId::UNKNOWN
         && request.sequence != 0;
     if is_valid {
         return Ok(());

@@ -10,6 +10,7 @@ use bb_runtime::Instant;
 
 use super::HolderId;
 use super::file::{FileClaims, GRACE};
+use super::holder::Holder;
 
 /// A new cluster's first primary has this tenure. No other has granted claims before it.
 const FIRST_TENURE: u64 = 2;
@@ -74,7 +75,12 @@ impl ClaimTable {
         let is_complete = handover.as_ref().is_some_and(|list| list.is_complete);
         for former in handover.iter().flat_map(|list| &list.holders) {
             self.change(former.fid.into(), |file| {
-                let holder = file.add_absent(HolderId(former.holder), now);
+                let id = HolderId(former.holder);
+                if id == HolderId::FORMER_READERS {
+                    // No request may use this id, so the stamp need not be a secret.
+                    return file.add_reader(id, SessionId(0), 1, now);
+                }
+                let holder = file.add_absent(id, SessionId(former.session), now);
                 holder.sequence = former.sequence;
                 holder.is_unbroken = former.is_unbroken;
             });
@@ -103,7 +109,7 @@ impl ClaimTable {
         }
         let grace_began = tenure.grace_until.since(Instant::ZERO).saturating_sub(GRACE);
         self.change(fid, |file| {
-            _ = file.add_absent(HolderId::UNKNOWN, Instant::ZERO + grace_began);
+            _ = file.add_absent(HolderId::UNKNOWN, SessionId(0), Instant::ZERO + grace_began);
         });
     }
 
@@ -130,11 +136,18 @@ impl ClaimTable {
         let tenure = self.tenures.get(&partition)?;
         let mut holders = Vec::new();
         for (fid, file) in self.files.iter().filter(|(fid, _)| is_here(**fid)) {
-            holders.extend(file.holders.iter().map(|(id, holder)| FormerHolder {
+            let is_reader = |holder: &Holder| !holder.may_write && !holder.has_expired(now);
+            if file.holders.values().any(is_reader) && !Mutant::ForgetFormerReaders.is_active() {
+                let holder = HolderId::FORMER_READERS.0;
+                holders.push(FormerHolder { fid: (*fid).into(), holder, ..Default::default() });
+            }
+            let writers = file.holders.iter().filter(|(_, holder)| holder.may_write);
+            holders.extend(writers.map(|(id, holder)| FormerHolder {
                 fid: (*fid).into(),
                 holder: id.0,
                 sequence: holder.sequence,
                 is_unbroken: holder.is_unbroken && !self.was_broken(*fid, *id),
+                session: holder.session.0,
             }));
         }
         let incomplete_ms = tenure.grace_until.since(now).as_micros().div_ceil(1_000);
@@ -167,9 +180,8 @@ impl ClaimTable {
         self.files.get(&fid).map(Box::as_ref)
     }
 
-    /// True if another session has a holder of the file.
-    pub fn has_other_holder(&self, fid: Fid, session: SessionId) -> bool {
-        self.get(fid).is_some_and(|file| file.known_holders().any(|held| held.session != session))
+    pub(super) fn holder(&mut self, fid: Fid, id: HolderId) -> Option<&mut Holder> {
+        self.files.get_mut(&fid)?.holders.get_mut(&id)
     }
 
     /// Changes the claims on a file. Its entry exists for as long as it has a holder.
@@ -185,10 +197,22 @@ impl ClaimTable {
         result
     }
 
-    /// Ends a holder's claims, including any that it had at the former primary.
-    pub fn end_holder(&mut self, fid: Fid, holder: u64) {
+    /// Like [`Self::change`], if the file has a holder.
+    pub(super) fn change_existing(&mut self, fid: Fid, change: impl FnOnce(&mut FileClaims)) {
         if self.files.contains_key(&fid) {
-            self.change(fid, |file| file.remove_holder(HolderId(holder)));
+            self.change(fid, change);
+        }
+    }
+
+    /// Ends a writer's claims, including any that it had at the former primary.
+    pub fn end_writer(&mut self, fid: Fid, holder: u64) {
+        self.change_existing(fid, |file| file.end_holder(HolderId(holder), true));
+    }
+
+    /// Frees the memory of the readers that have ended without a word.
+    pub(super) fn remove_expired_readers(&mut self, now: Instant) {
+        for fid in Vec::from_iter(self.files.keys().copied()) {
+            self.change(fid, |file| file.remove_expired_readers(now));
         }
     }
 

@@ -22,12 +22,15 @@ const SHARED: Conditions = Conditions {
 
 fn file_with(holders: u64) -> FileClaims {
     let mut file = FileClaims::default();
-    (1..=holders).for_each(|id| file.add_holder(HolderId(id), SessionId(id), 1, Instant::ZERO));
+    for id in 1..=holders {
+        file.add_holder(HolderId(id), SessionId(id), 1, Instant::ZERO);
+        file.admit_writer(HolderId(id));
+    }
     file
 }
 
 fn wanting(holder: u64, mode: ClaimMode, range: Range<u64>) -> ClaimRequest {
-    let wants = vec![ClaimWant { mode: mode.into(), range: range.into(), ticket: 0 }];
+    let wants = vec![ClaimWant { mode: mode.into(), range: range.into(), ..ClaimWant::default() }];
     ClaimRequest { holder, stamp: 1, wants, ..ClaimRequest::default() }
 }
 
@@ -76,7 +79,7 @@ fn read_waits_only_for_the_claims_before_its_ticket() {
     file.release(HolderId(1), &[(0..10).into()]);
     assert!(writes(&mut file, 1, 0..10));
     let reply = decide(&mut file, &read, SHARED);
-    assert_eq!((reply.tickets, reply.read), (vec![0], None));
+    assert_eq!((reply.tickets, reply.read), (vec![0], vec![]));
 }
 
 #[test]
@@ -85,7 +88,7 @@ fn read_claim_reaches_to_the_neighbouring_writers() {
     assert!(writes(&mut file, 1, 0..10) && writes(&mut file, 1, 900..910));
     assert!(writes(&mut file, 2, 500..510));
     let reply = decide(&mut file, &wanting(2, ClaimMode::Read, 100..200), SHARED);
-    assert_eq!(reply.read, Some((10..900).into()));
+    assert_eq!(reply.read, [(10..900).into()]);
 }
 
 #[test]

@@ -303,7 +303,7 @@ mod tests {
 
     #[test]
     fn invariant_8_retried_open_needs_only_one_close() {
-        let opens = Opens::new(bb_runtime::Instant::default(), 0);
+        let opens = Opens::new(bb_runtime::Instant::default());
         let (fid, later) = (Fid(7), bb_runtime::Instant::default() + Duration::from_secs(1));
         for _ in 0..2 {
             let open = Open { session: SessionId(5), rights: Rights::READ, opener: None };

@@ -160,7 +160,7 @@ async fn count(rt: &Rt, spec: &ScaleSpec) -> Result<PhaseCounts, String> {
         let options =
             ClientOptions { request_timeout: Duration::from_secs(60), ..ClientOptions::default() };
         let rank = world.connect(options).await?;
-        rank.client.set_coherent(spec.is_coherent && spec.strict_records_each.is_none());
+        rank.client.set_coherent(spec.is_coherent);
         ranks.push(rank);
     }
     create_shared_file(&ranks[0]).await?;

@@ -5,6 +5,8 @@ mod costs;
 mod former_holders;
 mod full_buffer;
 mod in_turn;
+mod mappings;
+mod page_cache;
 mod readers;
 mod silent_holders;
 
@@ -85,7 +87,8 @@ impl Caller for Tapped {
         if request.kind == Kind::Commit && !delay_max.is_zero() {
             return self.call_late(to, request, delay_max);
         }
-        if !self.tap.is_muted.get() || !matches!(request.kind, Kind::Claim | Kind::ClaimWatch) {
+        let is_claim = matches!(request.kind, Kind::Claim | Kind::ClaimWatch | Kind::ReadersWatch);
+        if !self.tap.is_muted.get() || !is_claim {
             return self.caller.call(to, request);
         }
         let rt = self.rt.clone();
@@ -132,6 +135,10 @@ impl Process {
         let file = self.client().open(path, FLAGS, 0o644).await.expect("opens");
         assert!(file.is_coherent());
         file
+    }
+
+    async fn open_for_reading(&self, path: &[u8]) -> File {
+        self.client().open(path, libc::O_RDONLY, 0).await.expect("opens")
     }
 }
 
@@ -180,6 +187,10 @@ fn failed(error: impl std::fmt::Display) -> String {
     format!("a call failed: {error}")
 }
 
+async fn within(world: &World, limit: Duration, calls: impl Future<Output = Outcome>) -> Outcome {
+    world.rt.timeout(limit, calls).await.map_err(|_| format!("delayed for over {limit:?}"))?
+}
+
 /// Reads `len` bytes, or fewer at the end of the file.
 async fn read(file: &File, offset: u64, len: usize) -> Result<Vec<u8>, String> {
     let mut data = vec![0xff; len];
@@ -192,7 +203,7 @@ async fn read(file: &File, offset: u64, len: usize) -> Result<Vec<u8>, String> {
 #[test]
 fn invariant_27_mutants_are_detected() {
     use bb_mutants::Mutant;
-    let detectors: [(Mutant, fn(u64) -> Outcome); 21] = [
+    let detectors: [(Mutant, fn(u64) -> Outcome); 24] = [
         (Mutant::ReleaseDirtyClaim, in_turn::run),
         (Mutant::ReleaseBeforeSize, in_turn::run),
         (Mutant::KeepMapAtGrant, in_turn::run),
@@ -212,8 +223,11 @@ fn invariant_27_mutants_are_detected() {
         (Mutant::ForgetFormerHolders, silent_holders::hand_over),
         (Mutant::ForgetUnknownHolders, former_holders::overwrite_a_stopped_writer),
         (Mutant::TimeOutWhileSuspended, silent_holders::suspend_a_job),
-        (Mutant::KeepChangeNumber, readers::follow_a_writer),
-        (Mutant::ReportBeforeCommit, readers::follow_a_writer),
+        (Mutant::ReleaseCachedPages, mappings::share_pages),
+        (Mutant::AwaitLockedPage, mappings::share_pages),
+        (Mutant::KeepPagesAfterTerm, readers::cut_off_a_reader),
+        (Mutant::ForgetFormerReaders, readers::hand_over_a_reader),
+        (Mutant::BreakForReader, readers::read_beside_a_stopped_writer),
     ];
     let escapes = |(mutant, detector): &(Mutant, fn(u64) -> Outcome)| {
         let _injection = mutant.inject();

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use bb_client::{ClientOptions, File, Lock, LockOwner};
 use bb_server::partition::replication::role::Phase;
-use bb_sim::world::{Node, World};
+use bb_sim::world::Node;
 use futures_util::future::try_join_all;
 
 use super::super::{FAILOVER_TIME, REGION_BYTES, home_of, primary};
-use super::{LONG_PAUSE, Outcome, PATH, Process, ensure, failed, in_job, read};
+use super::{LONG_PAUSE, Outcome, PATH, Process, ensure, failed, in_job, read, within};
 
 /// The longest delay that a killed program may cause.
 const DELAY_MAX: Duration = Duration::from_secs(10);
@@ -19,10 +19,6 @@ const EXCLUSIVE: Lock =
 async fn expect(file: &File, offset: u64, expected: &[u8]) -> Outcome {
     let data = read(file, offset, expected.len()).await?;
     ensure(data == expected, || format!("wrong data: {}", data.escape_ascii()))
-}
-
-async fn within(world: &World, limit: Duration, calls: impl Future<Output = Outcome>) -> Outcome {
-    world.rt.timeout(limit, calls).await.map_err(|_| format!("delayed for over {limit:?}"))?
 }
 
 /// Three ranks die with claims on a shared file and on one of their own.
