@@ -114,6 +114,18 @@ stage() {
     return "$status"
 }
 
+# Holds the jobs that wait for the success of this one, whose stage-out has failed. Slurm does not
+# let the state of a finished job change. Their owners can release them.
+hold_successors() {
+    local successor dependencies ids=$job
+    [[ -z $array ]] || ids="$job|${array}(_(\*|$task))?"
+    squeue --noheader --states=PENDING --format='%i %E' | while read -r successor dependencies; do
+        [[ $dependencies =~ (afterok|aftercorr|afterburstbuffer):($ids)($|[^0-9_]) ]] || continue
+        scontrol uhold "$successor"
+        scontrol update JobId="$successor" AdminComment="burstbay: the stage-out of job $job has failed"
+    done
+}
+
 # Shortens the errors of a stage-in or stage-out to one line for a job's record.
 summary() {
     awk 'NR <= 3 { printf "%s%s", (NR > 1 ? "; " : ""), substr($0, 1, 300) }

@@ -92,4 +92,9 @@ if [[ $1 == out ]]; then
     finish_unless_wanted
 fi
 stage "$1" "$BB_SLURM_STAGE_TIMEOUT" is_wanted sudo --non-interactive --user="#$uid" -- | summary
-finish $?
+status=$?
+# The hook is repeated after a signal.
+if [[ $1 == out ]] && ((status > 0 && status <= 128 && status != BUSY)); then
+    hold_successors
+fi
+finish "$status"

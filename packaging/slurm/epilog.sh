@@ -9,7 +9,7 @@ source "$(dirname -- "$(readlink -f -- "$0")")/node.sh"
 # shellcheck source=/dev/null
 source "$record"
 wait_for_processes "${SLURMD_NODENAME:?}"
-stage_on_node out
+stage_on_node out || hold_successors
 if is_requeued; then
     # slurmd skips the prolog of a job that returns within seconds. Its next epilog needs the record.
     # Slurm has not yet counted a restart that the exit status causes.

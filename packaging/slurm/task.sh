@@ -4,10 +4,12 @@ directory=$PWD path=${PATH:-}
 # shellcheck source=packaging/slurm/common.sh
 source "$(dirname -- "$(readlink -f -- "$0")")/common.sh"
 
-bbctl=$(command -v bbctl)
+bbctl=$(command -v bbctl) scancel=$(command -v scancel)
 # The job's data operations need its PATH and its directory.
 PATH=${path:+$path:}$PATH
 cd -- "$directory" || exit
+[[ $1 != start ]] || exec "${bbctl:-bbctl}" slurm start
 # A stage-out continues after scancel, until Slurm kills it.
-[[ $1 == start ]] || trap '' TERM
-exec "${bbctl:-bbctl}" slurm "$1"
+trap '' TERM
+# Slurm ignores the status of a TaskEpilog. A job that has been requeued meanwhile must stay.
+"${bbctl:-bbctl}" slurm finish || "${scancel:-scancel}" --state=RUNNING "$SLURM_JOB_ID"

@@ -245,8 +245,8 @@ impl Peer {
     pub fn describe(&self) -> String {
         let host = self.host.escape_debug();
         self.proven.map_or_else(
-            || format!("host {host}"),
-            |user| format!("user {} on host {host}", user.uid),
+            || format!("a process on host {host}"),
+            |user| format!("a process of user {} on host {host}", user.uid),
         )
     }
 

@@ -20,6 +20,7 @@ mod crash;
 mod exports;
 mod fd_table;
 mod fork;
+mod libc_calls;
 mod library;
 mod memfd;
 mod monitor;

@@ -60,6 +60,21 @@ static void bypassing_transfers_fail(void)
     }
 }
 
+static void libc_syncs_and_truncates_the_file(void)
+{
+    struct stat st;
+    const char *path = name_in(dir, "libc");
+    for (int round = 0; round < 2; round++) {
+        IN_CHILD(int fd = ime_native_open(path, O_RDWR | O_CREAT | O_TRUNC, 0644);
+                 CHECK(ime_native_write(fd, "hello", 5) == 5 && ftruncate(fd, 3) == 0);
+                 CHECK(ime_native_pwrite(fd, "p", 1, 3) == 1);
+                 _exit(round == 0 ? fsync(fd) : fdatasync(fd)));
+        CHECK(ime_native_stat(path, &st) == 0 && st.st_size == 4);
+        CHECK(ime_native_unlink(path) == 0);
+    }
+    FAILS(fsync(-1), EBADF);
+}
+
 static void file_costs_the_lowest_free_descriptor(void)
 {
     int before = entries_in("/proc/self/fd"), lowest = dup(2);
@@ -186,6 +201,7 @@ int main(int argc, char **argv)
     dir = argv[1];
     bypassing_transfers_fail();
     file_costs_the_lowest_free_descriptor();
+    libc_syncs_and_truncates_the_file();
     unseen_duplicate_keeps_the_file_open();
     files_are_closed_while_a_child_holds_them();
     libc_close_writes_back_and_closes();

@@ -221,10 +221,13 @@ impl Exchange {
             return;
         };
         let detail = format!(
-            "cannot read the file: a writer ({writer}) has buffered data of it, and is stopped or \
-             unreachable; continue or end that program"
+            "cannot read the file: {writer} has buffered data of it, and is stopped or \
+             unreachable; continue or end it"
         );
-        let is_failed = |want: &Rc<Want>| want.need.is_read_only && self.has(want);
+        // The writer may have continued just before the call.
+        let has_asked_again = |want: &Want| holder.rt.now().since(want.began_at) >= REPEAT_INTERVAL;
+        let is_failed =
+            |want: &Rc<Want>| want.need.is_read_only && self.has(want) && has_asked_again(want);
         fail_wants(holder, is_failed, &Error::errno_of(libc::EIO, &detail));
     }
 

@@ -50,6 +50,7 @@ impl Need {
 /// A call that waits for a reply of the primary.
 pub(super) struct Want {
     pub need: Need,
+    pub began_at: Instant,
     pub ticket: Cell<u64>,
     /// A write or an append gets its hold with the reply, so that a recall cannot come first.
     pub outcome: RefCell<Option<Result<Option<Hold>>>>,

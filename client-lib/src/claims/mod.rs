@@ -156,7 +156,12 @@ impl Inner {
         need: Need,
         deadline: Instant,
     ) -> Option<Result<Option<Hold>>> {
-        let want = Rc::new(Want { need, ticket: Cell::new(0), outcome: RefCell::default() });
+        let want = Rc::new(Want {
+            need,
+            began_at: self.rt().now(),
+            ticket: Cell::new(0),
+            outcome: RefCell::default(),
+        });
         {
             let mut claims = holder.claims.borrow_mut();
             claims.may_write |= !want.need.is_read_only && claims.phase == Phase::Active;

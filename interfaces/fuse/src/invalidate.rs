@@ -18,6 +18,8 @@ use crate::filesystem::Bbfs;
 use crate::helpers::Helpers;
 use crate::mount::{Mount, lock};
 
+/// The most inodes in one notification.
+const PRUNED_INODES_MAX: usize = 512;
 const FUSE_NOTIFY_STORE: i32 = 4;
 
 /// The kernel's `fuse_out_header` and `fuse_notify_store_out`.
@@ -91,20 +93,27 @@ fn raise_size(device: &OwnedFd, node: u64, size: u64) {
 /// The kernel keeps every inode until it runs short of memory, and the mount needs a node for each.
 fn evict_oldest(mount: &Mount, notifier: &Notifier) {
     let Invalidator { inodes_max, threshold, .. } = &mount.invalidator;
-    let names = {
+    let oldest = {
         let mut nodes = lock(&mount.nodes);
         let len = nodes.len();
         if len <= threshold.load(Ordering::Relaxed) {
             return;
         }
-        let names = nodes.take_oldest(len.saturating_sub(inodes_max - inodes_max / 4));
+        let oldest = nodes.take_oldest(len.saturating_sub(inodes_max - inodes_max / 4));
         // Nodes that cannot be evicted must not cause a scan at every lookup.
-        let left = len - names.len();
+        let left = len - oldest.len();
         threshold.store((left + left / 4).max(*inodes_max), Ordering::Relaxed);
-        names
+        oldest
     };
-    for (parent, name) in names {
-        let _ = notifier.inval_entry(INodeNo(parent), OsStr::from_bytes(&name));
+    for batch in oldest.chunks(PRUNED_INODES_MAX) {
+        let ids: Vec<_> = batch.iter().map(|(id, _)| INodeNo(*id)).collect();
+        if notifier.prune(&ids).is_ok() {
+            continue;
+        }
+        // Before Linux 6.18, only the name can be dropped. That also detaches a mount on the file.
+        for (_, (parent, name)) in batch {
+            let _ = notifier.inval_entry(INodeNo(*parent), OsStr::from_bytes(name));
+        }
     }
 }
 

@@ -402,19 +402,19 @@ impl Nodes {
         node.handle.as_ref().filter(|_| is_directory(&node.attributes)).map(Handle::fid)
     }
 
-    /// Returns the names of at most `count` files that are not open and were looked up longest ago.
+    /// Returns the ids and names of at most `count` files that are not open and were looked up longest ago.
     /// Directories stay: dropping one would detach a working directory or a mount within it.
-    pub fn take_oldest(&mut self, count: usize) -> Vec<Name> {
-        let is_unused = |node: &&mut Node| {
+    pub fn take_oldest(&mut self, count: usize) -> Vec<(u64, Name)> {
+        let is_unused = |(_, node): &(&u64, &mut Node)| {
             node.opens == 0 && node.name.is_some() && !is_directory(&node.attributes)
         };
-        let mut unused: Vec<&mut Node> = self.nodes.values_mut().filter(is_unused).collect();
+        let mut unused: Vec<_> = self.nodes.iter_mut().filter(is_unused).collect();
         if count < unused.len() {
-            unused.select_nth_unstable_by_key(count, |node| node.seen_at);
+            unused.select_nth_unstable_by_key(count, |(_, node)| node.seen_at);
             unused.truncate(count);
         }
         // The kernel may keep a file, which must then not be the first choice again.
-        unused.iter_mut().for_each(|node| node.seen_at = self.clock);
-        unused.iter().filter_map(|node| node.name.clone()).collect()
+        unused.iter_mut().for_each(|(_, node)| node.seen_at = self.clock);
+        unused.iter().filter_map(|(id, node)| Some((**id, node.name.clone()?))).collect()
     }
 }

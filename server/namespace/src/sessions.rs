@@ -219,8 +219,7 @@ impl SessionService {
                 }
                 Kind::SessionClient => {
                     let message: SessionRenew = decode(&request.body)?;
-                    let peer = self.connected_peer(SessionId(message.session));
-                    let description = peer.map(|peer| peer.describe());
+                    let description = self.describe_client(&partition, SessionId(message.session));
                     Ok(Response::body(encode(&SessionClient { description })))
                 }
                 // From a server, this ends the session's opens in one partition.
@@ -300,8 +299,18 @@ impl SessionService {
         self.connections.borrow_mut().insert(session, Rc::downgrade(peer));
     }
 
-    fn connected_peer(&self, session: SessionId) -> Option<Rc<Peer>> {
-        self.connections.borrow().get(&session)?.upgrade()
+    /// See [`SessionClient::description`].
+    fn describe_client(&self, partition: &Partition, session: SessionId) -> Option<String> {
+        let peer = match self.connections.borrow().get(&session) {
+            Some(connection) => Some(connection.upgrade()?),
+            None => None,
+        };
+        let state = partition.state();
+        let open =
+            state.sessions.get(session).filter(|known| !known.closed).map(|known| &known.open);
+        let process =
+            open.map(|open| format!("process {} on host {}", open.pid, open.host.escape_debug()));
+        process.or_else(|| Some(peer?.describe()))
     }
 
     fn check_interval(&self) -> Duration {

@@ -263,7 +263,7 @@ failed_stage_out() {
     ends_as FAILED
     contains "$(log)" "an output of job $producer"
     job=$producer
-    ends_as COMPLETED
+    ends_as CANCELLED
     contains "$(log)" 'no licence'
     shows "$job" 'not saved'
     same "$(cat in/file "burstbay-unsaved-$job"/1/out/file | xargs)" 'input new'

@@ -240,6 +240,22 @@ missing_input() {
     ends_as COMPLETED
 }
 
+# Slurm would start the successor, although the output is not on the backing file system.
+failed_stage_out() {
+    local producer
+    create failed-out
+    submit alice '#SBATCH --hold' '#BB_LUA SYNC absent' true
+    producer=$job
+    submit alice "#SBATCH --dependency=$1:$producer" 'touch ran'
+    scontrol release "$producer"
+    await shows "$job" "the stage-out of job $producer has failed"
+    await is_gone "$producer"
+    shows "$job" 'Priority=0 '
+    test ! -e ran
+    alice scontrol release "$job"
+    ends_as COMPLETED
+}
+
 # Anyone but alice and root is denied this file, and its removal.
 create_private() {
     create private

@@ -236,6 +236,9 @@ unsafe fn join(point: &Path, descriptors: &[OwnedFd]) -> io::Result<()> {
         move_into_link_name_space(users.as_fd(), Some(LinkNameSpaceType::User))?;
         // SAFETY: the caller's guarantee.
         unsafe { std::env::set_var(GROUPS_VARIABLE, groups.join(",")) };
+        // A chown to an id that the namespace lacks fails with `EINVAL`, and fakeroot expects `EPERM`.
+        // SAFETY: as above.
+        unsafe { std::env::set_var("FAKEROOTDONTTRYCHOWN", "1") };
     }
     move_into_link_name_space(mounts.as_fd(), Some(LinkNameSpaceType::Mount))?;
     // That call would otherwise take a process out of its chroot.

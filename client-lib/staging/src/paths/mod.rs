@@ -12,7 +12,7 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use bb_hosted::paths::links::{Part, absolute};
+use bb_hosted::paths::links::{Part, absolute, split};
 use bb_proto::meta::Attributes;
 use futures_util::stream::{self, StreamExt};
 
@@ -120,7 +120,7 @@ impl<'a> Resolver<'a> {
     /// The one path of an argument that may not exist yet, without patterns. Of two readings, that
     /// from the root wins if it can exist, unless `prefers_mounted` is set.
     pub async fn single(&self, text: &[u8], prefers_mounted: bool) -> Result<Reading, Error> {
-        let Readings { first, alternative } = self.parse(text)?;
+        let Readings { first, alternative } = self.read(text).await?;
         Ok(match alternative {
             Some(second) if prefers_mounted || !self.exists(&second.entrance).await? => {
                 second.reading
@@ -186,7 +186,7 @@ impl<'a> Resolver<'a> {
     /// # Errors
     /// `ENOENT` if a wildcard matches nothing, and `EINVAL` for an invalid or ambiguous argument.
     pub async fn existing(&self, text: &[u8]) -> Paths {
-        let Readings { first, alternative } = self.parse(text)?;
+        let Readings { first, alternative } = self.read(text).await?;
         let Some(Alternative { reading: second, entrance, .. }) = alternative else {
             return self.expand(text, &first).await;
         };
@@ -225,7 +225,7 @@ impl<'a> Resolver<'a> {
 
     /// The preferred reading of an argument, with wildcard characters taken literally.
     pub async fn literal(&self, text: &[u8]) -> Result<Vec<u8>, Error> {
-        let reading = self.parse(text)?.first;
+        let reading = self.read(text).await?.first;
         self.check_cancelled(text, &reading).await?;
         Ok(reading.path())
     }
@@ -233,7 +233,7 @@ impl<'a> Resolver<'a> {
     /// The paths of an argument whose last component may not exist yet. Only the components before
     /// it can be patterns. With `parents`, they may be missing too, and none is a pattern.
     pub async fn new_names(&self, text: &[u8], parents: bool) -> Paths {
-        let Readings { first, alternative } = self.parse(text)?;
+        let Readings { first, alternative } = self.read(text).await?;
         let reading = match alternative {
             None => first,
             Some(Alternative { reading: second, entrance, .. }) => {
@@ -277,6 +277,37 @@ impl<'a> Resolver<'a> {
             Err(error) if is_absent(&error) => Ok(false),
             Err(error) => Err(Error::from(error).cannot("access", path)),
         }
+    }
+
+    /// Like [`Self::parse`], but a ".." after a symbolic link leads to the parent of the link's target.
+    async fn read(&self, text: &[u8]) -> Result<Readings, Error> {
+        let names: Vec<&[u8]> = text.split(|byte| *byte == b'/').collect();
+        let Some(last) = names.iter().rposition(|name| *name == b"..") else {
+            return self.parse(text);
+        };
+        for at in (1..=last).filter(|at| names[*at] == b"..") {
+            // The reading up to this ".." lists the paths that it has cancelled.
+            let Ok(Readings { first, .. }) = self.parse(&names[..=at].join(&b'/')) else {
+                continue;
+            };
+            let Some(cancelled) = first.cancelled.last() else { continue };
+            let found = self.session.client.lstat(cancelled).await;
+            if !found.is_ok_and(|found| kind_of_mode(found.mode) == Kind::Link) {
+                continue;
+            }
+            let path = join(cancelled, &names[at..=last].join(&b'/'));
+            let canonicalizer = Canonicalizer::new(self.session, self);
+            let directory = Box::pin(canonicalizer.resolve(&path, true)).await;
+            let directory = directory.map_err(|error| error.cannot("access", text))?;
+            if directory.kind != Some(Kind::Directory) {
+                return Err(Error::from_errno(libc::ENOENT).cannot("access", text));
+            }
+            let parts =
+                [split(&directory.path, false), split(&names[last + 1..].join(&b'/'), true)];
+            let first = Reading { parts: parts.concat(), cancelled: Vec::new() };
+            return Ok(Readings { first, alternative: None });
+        }
+        self.parse(text)
     }
 
     /// Checks that each ".." of the argument follows a directory.

@@ -285,7 +285,8 @@ pub struct SessionRenewReply {
 /// The reply to [`crate::Kind::SessionClient`].
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct SessionClient {
-    /// Describes the session's client for a log, if its connection is known to be open.
+    /// Describes the session's client for a log. It is absent if the client's connection has ended, or
+    /// if the session has ended and the server does not have that connection.
     #[prost(string, optional, tag = "1")]
     pub description: Option<String>,
 }

@@ -22,23 +22,27 @@ use super::{Result, instance, queue};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// Fails if an output was not saved. The caller then cancels the job.
 pub fn run() -> Result<()> {
     let place = Place::of_own_job()?;
     let Some(record) = place.load()? else { return Ok(()) };
+    let mut is_saved = true;
     if record.has_started {
         record.outputs.iter().for_each(|(route, _)| record.tell(format_args!("saving {route}")));
         // A flush in progress copies files that the stage-out would have to copy.
         while matches!(place.lock(), Ok(None)) {
             process::sleep(POLL_INTERVAL);
         }
-        stage_out(&record);
+        is_saved = stage_out(&record);
     }
     release(&record);
     place.remove();
-    Ok(())
+    if is_saved { Ok(()) } else { Err("an output was not saved, so the job has failed".into()) }
 }
 
-fn stage_out(record: &Record) {
+/// Returns true if all outputs were saved.
+fn stage_out(record: &Record) -> bool {
+    let mut is_saved = true;
     let released = record.outputs.iter().map(|(_, handle)| -> Result<u64> {
         let id = parse_handle(handle)?;
         queue::release(id).map(|()| id)
@@ -50,9 +54,11 @@ fn stage_out(record: &Record) {
             Err(why) => {
                 record.tell(why.context(format_args!("not saved: {route}")));
                 rescue(record, route, number);
+                is_saved = false;
             }
         }
     }
+    is_saved
 }
 
 /// Copies an unsaved output out of an instance that is about to end. The copy needs no queue, because

@@ -13,15 +13,6 @@ use bb_transport::Peer;
 use super::HolderId;
 use super::file::TERM_END;
 
-/// What the primary knows of a holder's client.
-pub(super) enum Contact {
-    /// The peer of its latest request.
-    Direct(Peer),
-    /// It has sent this primary no request: an open or a handover has made the holder. The primary
-    /// of its session has the connection, and was last asked at this time.
-    Indirect { asked_at: Option<Instant>, client: Option<SessionClient> },
-}
-
 /// One client's use of one file. It outlives the client's session, because a job that is suspended
 /// as a whole must find its claims again.
 pub(super) struct Holder {
@@ -35,7 +26,11 @@ pub(super) struct Holder {
     pub sequence: u64,
     /// When its claims were last renewed.
     pub seen_at: Instant,
-    pub contact: Contact,
+    /// The peer of its latest request. `None` if an open or a handover has made the holder.
+    pub peer: Option<Peer>,
+    /// When its session's primary was last asked about its client, and the reply.
+    pub inquired_at: Option<Instant>,
+    pub client: Option<SessionClient>,
     /// False if it has only read. It then buffers no data, and simply ends with its term.
     pub may_write: bool,
     /// Since when a writer has been waiting for its shared claims.
@@ -62,7 +57,9 @@ impl Holder {
             is_unbroken: true,
             sequence: 0,
             seen_at: now,
-            contact: Contact::Indirect { asked_at: None, client: None },
+            peer: None,
+            inquired_at: None,
+            client: None,
             may_write: false,
             awaited_since: None,
             was_reported: false,
@@ -81,7 +78,8 @@ impl Holder {
 
     pub fn note_request(&mut self, peer: &Peer, now: Instant) {
         self.seen_at = now;
-        self.contact = Contact::Direct(peer.clone());
+        self.peer = Some(peer.clone());
+        self.client = None;
         self.was_reported = false;
     }
 
@@ -94,10 +92,7 @@ impl Holder {
     /// that needs no [witness](bb_proto::meta::Witness), from which `break_after` comes.
     pub fn counts_as_dead(&self, break_after: Option<Duration>, now: Instant) -> bool {
         let silence = now.since(self.seen_at);
-        let absence = match &self.contact {
-            Contact::Direct(peer) => peer.presence.absence(now),
-            Contact::Indirect { .. } => None,
-        };
+        let absence = self.peer.as_ref().and_then(|peer| peer.presence.absence(now));
         silence >= CLAIM_SILENCE
             && (break_after.is_some_and(|after| silence >= after)
                 || absence.is_some_and(|absence| absence >= CLAIM_SILENCE))

@@ -16,7 +16,7 @@ use futures_util::future::select_all;
 
 use super::HolderId;
 use super::file::{FileClaims, GRACE};
-use super::holder::{Contact, Holder};
+use super::holder::Holder;
 use super::table::ClaimTable;
 use crate::service::FileService;
 
@@ -57,7 +57,7 @@ pub(super) enum Obstacle {
     Running,
     /// It has missed its term. The reader fails if the writer is still connected.
     Silent,
-    /// No server has its connection, so it is dead or was stopped before a failover. The reader goes
+    /// No server has its connection: it is dead, or has been stopped since before a failover. The reader goes
     /// ahead, because the file would otherwise stay unreadable until its next write.
     Untraceable,
 }
@@ -65,10 +65,8 @@ pub(super) enum Obstacle {
 impl Obstacle {
     pub fn of(id: HolderId, writer: &Holder, now: Instant) -> Self {
         let silence = now.since(writer.seen_at);
-        let is_disconnected = matches!(
-            writer.contact,
-            Contact::Indirect { client: Some(SessionClient { description: None }), .. }
-        );
+        let is_disconnected =
+            writer.peer.is_none() && writer.client == Some(SessionClient::default());
         if id == HolderId::UNKNOWN {
             if silence >= GRACE { Self::Untraceable } else { Self::Running }
         } else if is_disconnected && silence >= CLAIM_SILENCE {
@@ -78,6 +76,16 @@ impl Obstacle {
         } else {
             Self::Running
         }
+    }
+}
+
+/// Describes a silent writer that may only be stopped, once its session's primary has replied.
+fn describe_if_connected(writer: &Holder, now: Instant) -> Option<String> {
+    let description = writer.client.as_ref()?.description.clone();
+    match &writer.peer {
+        Some(peer) if peer.presence.absence(now).is_some() => None,
+        Some(peer) => description.or_else(|| Some(peer.describe())),
+        None => description,
     }
 }
 
@@ -142,19 +150,11 @@ impl FileService {
         for id in silent {
             let mut table = self.claims.borrow_mut();
             let Some(holder) = table.holder(fid, *id) else { continue };
-            let description = match &mut holder.contact {
-                Contact::Direct(peer) => {
-                    peer.presence.absence(now).is_none().then(|| peer.describe())
-                }
-                Contact::Indirect { asked_at, client } => {
-                    if asked_at.is_none_or(|at| now.since(at) >= INQUIRY_INTERVAL) {
-                        *asked_at = Some(now);
-                        self.ctx.rt.spawn(self.clone().inquire(fid, *id, holder.session));
-                    }
-                    client.as_ref().and_then(|client| client.description.clone())
-                }
-            };
-            let Some(writer) = description else { continue };
+            if holder.inquired_at.is_none_or(|at| now.since(at) >= INQUIRY_INTERVAL) {
+                holder.inquired_at = Some(now);
+                self.ctx.rt.spawn(self.clone().inquire(fid, *id, holder.session));
+            }
+            let Some(writer) = describe_if_connected(holder, now) else { continue };
             if !std::mem::replace(&mut holder.was_reported, true) {
                 tracing::warn!(%fid, %writer, "a writer does not respond; reads of its data fail");
             }
@@ -163,17 +163,15 @@ impl FileService {
         stopped
     }
 
-    /// Asks the primary of a holder's session whether its client is connected.
+    /// Asks the primary of a holder's session about its client.
     async fn inquire(self: Rc<Self>, fid: Fid, id: HolderId, session: SessionId) {
         let partition = partition_of_session(session, self.ctx.shared.map().partition_count());
         let request = SessionRenew { session: session.0, ..SessionRenew::default() };
         // Without a reply, the readers must not wait for ever.
         let reply =
             self.ctx.call(Kind::SessionClient, partition, &request).await.unwrap_or_default();
-        let mut table = self.claims.borrow_mut();
-        let contact = table.holder(fid, id).map(|holder| &mut holder.contact);
-        if let Some(Contact::Indirect { client, .. }) = contact {
-            *client = Some(reply);
+        if let Some(holder) = self.claims.borrow_mut().holder(fid, id) {
+            holder.client = Some(reply);
         }
     }
 }

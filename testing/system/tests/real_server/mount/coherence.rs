@@ -22,6 +22,8 @@ fn compare_with_a_local_file(mounts: &[TestMount; 2], name: &str) {
         options.open(mount.path().join(name)).expect("opens")
     };
     let files = mounts.each_ref().map(|mount| open(mount, false));
+    let readers =
+        mounts.each_ref().map(|mount| File::open(mount.path().join(name)).expect("opens"));
     let appenders = mounts.each_ref().map(|mount| open(mount, true));
     println!("comparing {name}");
     let mut model = Vec::new();
@@ -53,6 +55,7 @@ fn compare_with_a_local_file(mounts: &[TestMount; 2], name: &str) {
             10 => assert_eq!(file.seek(SeekFrom::End(0)).ok(), Some(model.len() as u64), "{call}"),
             _ => {
                 let mut read = data;
+                let file = if random.bool() { file } else { &readers[host] };
                 let len = file.read_at(&mut read, offset as u64).expect("reads");
                 let expected = &model[offset.min(model.len())..end.min(model.len())];
                 assert!(read[..len] == *expected, "call {call}: {len} bytes at {offset} differ");
@@ -109,27 +112,12 @@ fn read_beside_a_busy_thread(mounts: &[TestMount; 2], name: &str) {
     assert!(wrong.is_empty(), "{name}: wrong results after the writes {wrong:?}");
 }
 
-/// The change keeps the size, so only the mount's poll can reveal it.
-fn follow_a_writer(mounts: &[TestMount; 2], name: &str) {
-    let writer = File::create(mounts[0].path().join(name)).expect("creates");
-    writer.write_all_at(&[0; 10_000], 0).expect("writes");
-    let reader = File::open(mounts[1].path().join(name)).expect("opens");
-    for version in 0..2 {
-        writer.write_all_at(&[version], 0).expect("writes");
-        let is_seen = || {
-            let mut first = [9];
-            reader.read_exact_at(&mut first, 0).expect("reads");
-            Ok(first == [version])
-        };
-        clock::wait("the reader sees the write", 30, is_seen).expect("the reader follows");
-    }
-}
-
-/// The writer has the file open, but does not write.
+/// The writer has the file open, but does not write. The pages stay claimed while a reader is open.
 fn keep_the_pages_of_an_unchanged_file(mounts: &[TestMount; 2], name: &str) {
     let paths = mounts.each_ref().map(|mount| mount.path().join(name));
     std::fs::write(&paths[0], vec![1; 1 << 20]).expect("writes");
     let _writer = OpenOptions::new().write(true).open(&paths[0]).expect("opens");
+    let _reader = File::open(&paths[1]).expect("opens");
     let is_kept = || {
         std::fs::read(&paths[1]).expect("reads");
         let pages = output_of(Command::new("fincore").args(["-no", "PAGES"]).arg(&paths[1]));
@@ -151,8 +139,24 @@ fn real_writers_on_two_mounts_agree_without_fsync() {
         compare_with_a_local_file(&mounts, name);
         take_over_from_the_only_writer(&mounts, &format!("{name}-only"));
         read_beside_a_busy_thread(&mounts, &format!("{name}-busy"));
-        follow_a_writer(&mounts, &format!("{name}-followed"));
         keep_the_pages_of_an_unchanged_file(&mounts, &format!("{name}-unchanged"));
+    }
+}
+
+#[test]
+fn real_mappings_and_splices_on_two_mounts_agree() {
+    if !can_mount() {
+        return;
+    }
+    let cluster = one_server();
+    for (name, start) in
+        [("new", TestMount::new as fn(_, _) -> _), ("old", TestMount::on_old_kernel)]
+    {
+        let mounts = [(); 2].map(|()| start(&cluster, &[]));
+        let directories = mounts.each_ref().map(|mount| mount.join(name));
+        std::fs::create_dir(&directories[0]).expect("mkdir");
+        let script = include_str!("shared_pages.py");
+        output_of(Command::new("python3").args(["-I", "-c", script]).args(directories));
     }
 }
 

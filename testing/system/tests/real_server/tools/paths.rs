@@ -88,7 +88,11 @@ fn every_command_accepts_every_spelling() {
     assert_exits(&site.run("cp f $BFS/copy"), 2, "must be in the buffer");
     assert_exits(&site.run("stat ime:///elsewhere"), 1, "outside the backing file system");
     symlink("../other/deep", site.directory.join("link")).expect("a link");
-    assert_exits(&site.run("rm link/../f"), 1, "'..' follows a symbolic link");
+    assert_exits(&site.run("rm link/../f"), 1, "No such file");
+    site.ok("mkdir -p bb:/other/deep");
+    site.ok("cp bb:f bb:/other/f");
+    site.ok("rm link/../f");
+    assert!(site.has("job[1]/f") && !site.has("other/f"));
     assert_exits(&site.run("rm absent/../f"), 1, "No such file");
 
     site.directory = site.cluster.directory().to_owned();
