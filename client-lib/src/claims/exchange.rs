@@ -67,6 +67,7 @@ impl Claims {
             ranges: to_wire(ranges.iter()),
             silent_ms: u64::try_from(now.since(self.renewed_at).as_millis()).unwrap_or(u64::MAX),
             is_whole: self.is_whole,
+            had_data: inode.size_acknowledged.get() > 0,
         }
     }
 

@@ -16,7 +16,6 @@
 //! | `blocks` | the space that stat reports |
 //! | `ctime` | hiding the changes that a sync makes to the ctime |
 //! | `claims` | the claims that keep the writers of a file coherent |
-//! | `changes` | the change numbers by which readers follow a file |
 //! | `lock_requests`, `lock_table` | the advisory locks of applications |
 //! | `limits` | refusing sizes and truncates that the backing file system would not accept |
 //! | `last_unlink` | dropping deleted files; resuming work after a restart |

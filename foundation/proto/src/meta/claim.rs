@@ -99,6 +99,9 @@ pub struct Reclaim {
     /// The holder has the whole file, so no other can have buffered data.
     #[prost(bool, tag = "4")]
     pub is_whole: bool,
+    /// The file was not empty when the holder last heard of its size.
+    #[prost(bool, tag = "5")]
+    pub had_data: bool,
 }
 
 /// Releases, renews and requests claims. The primary replies at once.

@@ -56,7 +56,7 @@ impl FileService {
         record: &FileRecord,
         reclaim: &Reclaim,
     ) -> bool {
-        let is_empty = record.size == 0 && !record.was_truncated();
+        let is_empty = record.size == 0 && !record.was_truncated() && !reclaim.had_data;
         // The holder's open would have kept the old record for that long, so a crash has lost it
         // before it was durable. This primary has made the new one, and has granted nothing.
         let was_never_logged = Duration::from_millis(reclaim.silent_ms) < self.grace
