@@ -380,10 +380,15 @@ impl Claims {
     /// The bytes that must stay claimed: those of cached pages and of uncommitted data, and the last
     /// one of a size that the primary lacks.
     pub fn protected(&mut self, inode: &Inode) -> RangeSet {
-        let mut protected: RangeSet = self.holds.iter().cloned().collect();
+        let mut protected = self.protected_by_writes(inode);
         if !Mutant::ReleaseCachedPages.is_active() {
             protected.extend(self.pages.ranges());
         }
+        protected
+    }
+
+    fn protected_by_writes(&mut self, inode: &Inode) -> RangeSet {
+        let mut protected: RangeSet = self.holds.iter().cloned().collect();
         // A new pass could otherwise get bytes that the caller is about to release.
         if let Some(gate) = self.gate.as_ref().filter(|_| !Mutant::IgnorePasses.is_active()) {
             gate.close_into(&mut protected);

@@ -62,6 +62,7 @@ fn the_library_exports_what_its_headers_declare_and_nothing_else() {
     assert_eq!(wanted.len(), 35);
     wanted.extend(declared(&include.join("im_client_native2.h"), "ime_client_native2_"));
     wanted.extend(declared(&include.join("bb_client.h"), "bb_"));
+    wanted.extend(["fsync", "fdatasync", "ftruncate", "ftruncate64"].map(String::from));
     wanted.sort();
     assert_eq!(exported, wanted);
 }

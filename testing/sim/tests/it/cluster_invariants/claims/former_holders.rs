@@ -47,8 +47,9 @@ async fn overwrite(world: &World) -> Result<&'static [u8], String> {
     other.client.set_coherent(world.one_in(2));
     let file = other.client.open(PATH, FLAGS, 0o644).await.map_err(failed)?;
     let contents: &[u8] = if world.one_in(3) {
-        file.truncate(2).await.map_err(failed)?;
-        b"ol"
+        let size = if world.one_in(2) { 0 } else { 2 };
+        file.truncate(size as u64).await.map_err(failed)?;
+        &b"ol"[..size]
     } else {
         file.pwrite(b"new", 0).await.map_err(failed)?;
         b"new old"

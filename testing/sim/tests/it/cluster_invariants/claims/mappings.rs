@@ -154,3 +154,21 @@ fn invariant_28_write_back_of_an_unclaimed_page_fails() {
     });
     assert_eq!(outcome, Ok(()));
 }
+
+/// The page overlaps the claim for appends, but the recall does not overlap the page.
+#[test]
+fn invariant_28_page_at_the_end_does_not_keep_a_claim_for_appends() {
+    let outcome = in_job(0, async |world| {
+        let appender = Process::start(&world).await;
+        let other = Process::start(&world).await;
+        create(&other).await?;
+        let file = other.open(PATH).await;
+        let mapping = Mapping::new(&world.rt, appender.open(PATH).await);
+        mapping.load((PAGES - 1) * PAGE_BYTES).await?;
+        mapping.file.set_append(true);
+        mapping.file.pwrite(b"tail", 0).await.map_err(failed)?;
+        let beyond = async { file.pwrite(b"far", 9 * PAGE_BYTES).await.map(drop).map_err(failed) };
+        within(&world, Duration::from_millis(500), beyond).await
+    });
+    assert_eq!(outcome, Ok(()));
+}
