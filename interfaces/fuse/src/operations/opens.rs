@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bb_client::{Consistency, Entry, File, LockOwner, O_CLOSE_TO_OPEN, Place};
-use bb_proto::meta::Attributes;
+use bb_proto::meta::{Attributes, WHOLE_FILE};
 use bb_proto::write_back::may_be_in_tree;
 use fuser::{Errno, FileHandle, FopenFlags};
 
@@ -22,7 +22,7 @@ use super::split_appends::SplitAppends;
 use super::{Call, FileCall, errno};
 use crate::caches::{Learned, Validity};
 use crate::mount::{SAME_CALL_TTL, lock, now};
-use crate::nodes::{Name, Node};
+use crate::nodes::Name;
 
 /// How long a file stays parked for the kernel's second attempt.
 const RETRY_TIME: Duration = Duration::from_secs(2);
@@ -113,13 +113,12 @@ impl Call {
 
     /// Waits until a node's size counts the writes of other hosts, if this one has it open.
     pub(super) async fn await_size(&self, id: u64) -> Result<(), Errno> {
-        let (fid, has_writer) = match lock(&self.mount.nodes).get(id) {
-            Some(Node { handle: Some(handle), opens: 1.., writers, .. }) => {
-                (handle.fid(), *writers > 0)
-            }
+        let Place::Handle(handle) = self.target.place() else { return Ok(()) };
+        let has_writer = match lock(&self.mount.nodes).get(id) {
+            Some(node) if node.opens > 0 => node.writers > 0,
             _ => return Ok(()),
         };
-        let confirmed = self.client.await_size(fid);
+        let confirmed = self.client.await_size(handle.fid());
         if has_writer {
             return confirmed.await.map_err(errno);
         }
@@ -365,7 +364,7 @@ impl Call {
                     || open.is_close_to_open() && node.unclaimed_opens == node.opens);
             // A file has no version while another host has it open for writing.
             let are_pages_claimed = open.file.has_counterpart()
-                && node.unclaimed_opens < node.opens
+                && open.file.has_pages(&WHOLE_FILE)
                 && open.file.are_pages_claimed();
             flags.set(
                 FopenFlags::FOPEN_KEEP_CACHE,
