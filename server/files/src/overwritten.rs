@@ -1,6 +1,6 @@
 //! Remembers the files whose saved contents a truncate or a rename has just removed from the BFS, so
 //! that the new contents follow soon after the close. The `successors` of removed files join them.
-//! After a failover, `sync-age` syncs them.
+//! A handover passes them on. After a crash, `sync-age` syncs them.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -33,6 +33,12 @@ struct Marked {
 pub(crate) struct Overwritten {
     files: RefCell<BTreeMap<Fid, Marked>>,
     next_check: Cell<Instant>,
+}
+
+impl Overwritten {
+    pub fn files(&self) -> impl Iterator<Item = Fid> + use<> {
+        Vec::from_iter(self.files.borrow().keys().copied()).into_iter()
+    }
 }
 
 impl FileService {

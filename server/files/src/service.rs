@@ -118,7 +118,7 @@ impl FileService {
 
     /// Starts the grace period for a newly served partition. Opens recorded in an earlier tenure
     /// are discarded, because they may have been closed on another node.
-    pub fn begin_grace(&self, served: &Partition) {
+    pub fn begin_grace(&self, served: &Rc<Partition>) {
         let partition = served.id();
         let is_here = |fid| self.ctx.partition_of(fid, RegionIndex(0)) == partition;
         self.opens.remove_files(is_here);

@@ -267,6 +267,9 @@ pub struct FormerHolder {
     /// The session of its latest request.
     #[prost(fixed64, tag = "5")]
     pub session: u64,
+    /// It has only read, so its claims end with its term.
+    #[prost(bool, tag = "6")]
+    pub is_reader: bool,
 }
 
 /// All holders of a partition, from a primary that grants no further claim.
@@ -285,4 +288,7 @@ pub struct ClaimHandover {
     /// No file can have a holder that the list lacks, not even one that is stopped.
     #[prost(bool, tag = "4")]
     pub is_complete: bool,
+    /// The files that have replaced a saved one, and must be synced soon after their close.
+    #[prost(message, repeated, tag = "5")]
+    pub overwritten: Vec<PFid>,
 }

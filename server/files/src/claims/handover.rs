@@ -44,7 +44,9 @@ impl FileService {
         else {
             return Ok(());
         };
-        let body = encode(&list);
+        let overwritten =
+            self.overwritten.files().filter(|fid| is_here(*fid)).map(Into::into).collect();
+        let body = encode(&ClaimHandover { overwritten, ..list });
         let request = Outgoing::new(Kind::ClaimHandover, ServiceClass::Client, SEND_TIMEOUT, body);
         match self.ctx.caller.call(&address, request.to(id.0, config.0)).await {
             Ok(_) => {}

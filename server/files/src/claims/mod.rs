@@ -35,7 +35,7 @@ struct HolderId(u64);
 impl HolderId {
     /// Stands for all holders of a former primary that no handover has listed. There may be none.
     const UNKNOWN: Self = Self(0);
-    /// Stands for all readers of a former primary. A list could have thousands for each file.
+    /// Stands for all readers of a former primary, if they are too many for its list.
     const FORMER_READERS: Self = Self(u64::MAX);
 
     /// True if a client may use this id.

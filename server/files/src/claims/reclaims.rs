@@ -1,5 +1,6 @@
 //! The holders of former primaries. None of them may commit over bytes that another has got since.
 
+use std::rc::Rc;
 use std::time::Duration;
 
 use bb_mutants::Mutant;
@@ -13,7 +14,10 @@ use crate::service::{FileService, stale};
 
 impl FileService {
     /// Starts to await the holders of a newly served partition, whose files `is_here` selects.
-    pub(crate) fn begin_claim_grace(&self, served: &Partition, is_here: impl Fn(Fid) -> bool) {
+    pub(crate) fn begin_claim_grace(&self, served: &Rc<Partition>, is_here: impl Fn(Fid) -> bool) {
+        for fid in self.claims.borrow_mut().take_overwritten(served.id()) {
+            self.note_overwritten(served, fid);
+        }
         // Before that format, no file has a holder, and the replicas cannot apply a fence.
         let has_claims = self.ctx.shared.map().has_format_19();
         let state = served.state();

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bb_mutants::Mutant;
-use bb_proto::meta::{CLAIM_SILENCE, ClaimHandover, FormerHolder};
+use bb_proto::meta::{CLAIM_RANGES_MAX, CLAIM_SILENCE, ClaimHandover, FormerHolder, WHOLE_FILE};
 use bb_proto::{ConfigNumber, Fid, PartitionId, SessionId};
 use bb_runtime::Instant;
 
@@ -76,9 +76,10 @@ impl ClaimTable {
         for former in handover.iter().flat_map(|list| &list.holders) {
             self.change(former.fid.into(), |file| {
                 let id = HolderId(former.holder);
-                if id == HolderId::FORMER_READERS {
-                    // No request may use this id, so the stamp need not be a secret.
-                    return file.add_reader(id, SessionId(0), 1, now);
+                if former.is_reader {
+                    // Its watch finds another stamp, so it drops its pages and ends.
+                    file.add_reader(id, SessionId(former.session), 1, now);
+                    return file.holder(id).recall(&WHOLE_FILE);
                 }
                 let holder = file.add_absent(id, SessionId(former.session), now);
                 holder.sequence = former.sequence;
@@ -121,6 +122,13 @@ impl ClaimTable {
         self.handovers.insert(partition, handover);
     }
 
+    /// Takes the overwritten files from the list for a partition that is about to be served.
+    pub(super) fn take_overwritten(&mut self, partition: PartitionId) -> Vec<Fid> {
+        let list =
+            self.handovers.get_mut(&partition).map(|list| std::mem::take(&mut list.overwritten));
+        list.into_iter().flatten().map(Fid::from).collect()
+    }
+
     pub(super) fn forget_handover(&mut self, partition: PartitionId) {
         self.handovers.remove(&partition);
     }
@@ -135,27 +143,38 @@ impl ClaimTable {
     ) -> Option<ClaimHandover> {
         let tenure = self.tenures.get(&partition)?;
         let mut holders = Vec::new();
+        let mut readers = Vec::new();
         for (fid, file) in self.files.iter().filter(|(fid, _)| is_here(**fid)) {
-            let is_reader = |holder: &Holder| !holder.may_write && !holder.has_expired(now);
-            if file.holders.values().any(is_reader) && !Mutant::ForgetFormerReaders.is_active() {
-                let holder = HolderId::FORMER_READERS.0;
-                holders.push(FormerHolder { fid: (*fid).into(), holder, ..Default::default() });
+            for (id, holder) in &file.holders {
+                let former = FormerHolder {
+                    fid: (*fid).into(),
+                    holder: id.0,
+                    sequence: holder.sequence,
+                    is_unbroken: holder.may_write
+                        && holder.is_unbroken
+                        && !self.was_broken(*fid, *id),
+                    session: holder.session.0,
+                    is_reader: !holder.may_write,
+                };
+                if holder.may_write {
+                    holders.push(former);
+                } else if !holder.has_expired(now) && !Mutant::ForgetFormerReaders.is_active() {
+                    readers.push(former);
+                }
             }
-            let writers = file.holders.iter().filter(|(_, holder)| holder.may_write);
-            holders.extend(writers.map(|(id, holder)| FormerHolder {
-                fid: (*fid).into(),
-                holder: id.0,
-                sequence: holder.sequence,
-                is_unbroken: holder.is_unbroken && !self.was_broken(*fid, *id),
-                session: holder.session.0,
-            }));
         }
+        if holders.len() + readers.len() > CLAIM_RANGES_MAX {
+            readers.dedup_by_key(|reader| reader.fid);
+            readers.iter_mut().for_each(|reader| reader.holder = HolderId::FORMER_READERS.0);
+        }
+        holders.extend(readers);
         let incomplete_ms = tenure.grace_until.since(now).as_micros().div_ceil(1_000);
         Some(ClaimHandover {
             config: config.0,
             holders,
             incomplete_ms: u32::try_from(incomplete_ms).unwrap_or(u32::MAX),
             is_complete: tenure.inherited.is_empty(),
+            overwritten: Vec::new(),
         })
     }
 

@@ -12,7 +12,7 @@ use bb_proto::meta::Residency;
 use bb_runtime::Executor;
 use bb_sim::scenario::profile::Scenario;
 use bb_sim::world::{Machine, Setup, World};
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 
 use super::{FLAGS, bytes_of, client, expect_bytes, home_of, primary};
 
@@ -356,6 +356,32 @@ fn idle_slow_log_gets_no_replicas_until_it_is_repaired() {
         cluster.expect_relief(SlowLog).await;
         cluster.faulty.log_disk.set_extra_latency(Duration::ZERO);
         assert!(!cluster.within(90, || cluster.has_replicas()).await, "a relapse waits longer");
+    });
+}
+
+/// The truncates of one file run in turn, and a drain waits for all that it has admitted.
+#[test]
+fn queued_truncates_do_not_keep_a_role_on_a_slow_log() {
+    with_faulty(Role::Voter, 2, false, async |cluster| {
+        let world = &cluster.world;
+        let path = cluster.file_on_faulty(&client(world).await.client).await;
+        let is_done = Cell::new(false);
+        let truncates = (0..10).map(async |_| {
+            let process = client(world).await;
+            let file = process.client.open(&path, FLAGS, 0o644).await.expect("opens");
+            while !is_done.get() {
+                file.truncate(100).await.expect("truncates");
+            }
+        });
+        let relief = async {
+            cluster.faulty.log_disk.set_extra_latency(Duration::from_millis(300));
+            let began = world.rt.now();
+            let is_relieved = cluster.within(180, || !cluster.has_replicas()).await;
+            println!("the roles moved after {:.1?}", world.rt.now().since(began));
+            is_done.set(true);
+            is_relieved
+        };
+        assert!(join(relief, join_all(truncates)).await.0, "the handover starves");
     });
 }
 

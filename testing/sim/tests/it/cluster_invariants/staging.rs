@@ -26,7 +26,7 @@ use bb_transfer::signature::Key;
 use clap::{Args, FromArgMatches};
 use futures_util::future::{LocalBoxFuture, join};
 
-use super::{FAILOVER_TIME, FLAGS, client, primary};
+use super::{FAILOVER_TIME, FLAGS, client, home_of, primary};
 
 const FILES: u8 = 12;
 const AGE: Duration = Duration::from_secs(10);
@@ -335,6 +335,21 @@ fn overwritten_file_is_synced_at_its_close_unless_sync_age_is_off() {
             assert_eq!(saved.map(|path| is_saved(world, path, 2)), [age > 0; 3]);
             assert!(!is_saved(world, &new, 2));
         }
+    });
+}
+
+#[test]
+fn replacement_is_synced_soon_despite_a_handover() {
+    simulate(3, async |world, owner| {
+        set_threshold(world, 90).await;
+        write(owner, "/checkpoint", 1).await;
+        assert_eq!(run(owner, Residency::Sync, "/").await, [""; 0]);
+        write(owner, "/draft", 2).await;
+        let fid = owner.open(b"/draft", libc::O_RDONLY, 0).await.expect("opens").fid();
+        owner.rename(b"/draft", b"/checkpoint", 0).await.expect("renames");
+        primary(world, home_of(fid, 0)).stop(FAILOVER_TIME).await;
+        world.rt.sleep(AGE).await;
+        assert!(is_saved(world, "/checkpoint", 2));
     });
 }
 

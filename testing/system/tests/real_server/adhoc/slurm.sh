@@ -7,6 +7,7 @@ stand_in_for_slurm() {
     printf '%s\n' '#!/bin/bash' 'cat ~/jobs/*' >slurm/squeue
     printf '%s\n' '#!/bin/bash' 'echo "$*" >>~/scontrol; echo "   StdErr=errors"' >slurm/scontrol
     printf '%s\n' '#!/bin/bash' 'while [[ $1 == --* ]]; do shift; done; exec "$@"' >slurm/srun
+    printf '%s\n' '#!/bin/bash' 'echo "$*" >>~/scancel' >slurm/scancel
     chmod +x slurm/*
     export PATH=$HOME/slurm:$PATH SLURM_JOB_NODELIST=$HOSTNAME SLURMD_NODENAME=$HOSTNAME
 }
@@ -55,6 +56,7 @@ admire_hooks() {
     same "$(zcat "$bfs"/out/{file,late}.gz | xargs) $(cat burstbay-unsaved-7/2/bad)" 'input late late'
     grep -q 'saved adhoc.job-7:/out' errors
     grep -q '/missing' errors
+    same "$(cat scancel)" '--state=RUNNING 7'
     fails 1 'not saved: adhoc.job-7:/bad to lustre:/job/bad.7' bbctl slurm conclude
     same "$(bbctl adhoc list)" 'no instance is running'
 

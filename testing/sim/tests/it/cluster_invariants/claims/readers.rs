@@ -180,6 +180,20 @@ fn invariant_28_handover_keeps_writers_from_the_pages_of_readers() {
     assert_eq!(hand_over_a_reader(0), Ok(()));
 }
 
+#[test]
+fn invariant_28_running_reader_delays_no_writer_for_a_term_after_a_handover() {
+    let outcome = in_job(0, async |world| {
+        let writer = Process::start(&world).await;
+        let reader = Process::start(&world).await;
+        let mapping = cached_file(&world, &writer, &reader).await?;
+        primary(&world, home_of(mapping.file.fid(), 0)).stop(FAILOVER_TIME).await;
+        let file = writer.open(PATH).await;
+        within(&world, Duration::from_millis(1_500), write(&file, &[2], 0)).await?;
+        expect(&mapping, 0, 2).await
+    });
+    assert_eq!(outcome, Ok(()));
+}
+
 /// The writer is stopped before or after its first request for claims, and the primary may hand over.
 pub(super) fn read_beside_a_stopped_writer(seed: u64) -> Outcome {
     in_job(seed * 3, async |world| {
