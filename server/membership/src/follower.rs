@@ -298,7 +298,6 @@ mod tests {
                 limits: bb_cluster::PlanLimits::default(),
                 reporting: RefCell::default(),
                 fetching: Cell::default(),
-                failed_drains: RefCell::default(),
             });
             membership.lifecycle.join();
             let _ = rt.timeout(RETRY_DELAY * 10, membership.renew_lease_loop()).await;

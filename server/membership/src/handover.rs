@@ -15,9 +15,6 @@ use super::Membership;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// A drain also gets the time for this many writes to the commit log, which may be slow.
 const DRAIN_LOG_WRITES: u32 = 8;
-/// That number doubles after each failed drain, up to this many times. A queue of truncates would
-/// otherwise outlast every attempt.
-const DRAIN_DOUBLINGS_MAX: u32 = 4;
 
 impl Membership {
     /// Drains the partition of `change`. If that fails, nothing has been proposed yet, so the
@@ -27,14 +24,8 @@ impl Membership {
         let (partition, config) =
             (PartitionId(change.partition), ConfigNumber(change.entry.config));
         let log_write = Duration::from_micros(self.local_health().log_at_least_us.into());
-        let failures = self.failed_drains.borrow_mut().remove(&partition).unwrap_or(0);
-        let limit = DRAIN_TIMEOUT + log_write * (DRAIN_LOG_WRITES << failures);
-        let is_drained = shards.drain(partition, config, NodeId(change.entry.primary), limit).await;
-        if !is_drained {
-            let failures = DRAIN_DOUBLINGS_MAX.min(failures + 1);
-            self.failed_drains.borrow_mut().insert(partition, failures);
-        }
-        is_drained
+        let limit = DRAIN_TIMEOUT + log_write * DRAIN_LOG_WRITES;
+        shards.drain(partition, config, NodeId(change.entry.primary), limit).await
     }
 
     pub(super) fn local_health(&self) -> LocalHealth {

@@ -133,8 +133,6 @@ pub struct Membership {
     /// Nodes whose corrupt logs are being reported.
     reporting: RefCell<BTreeSet<NodeId>>,
     fetching: Cell<bool>,
-    /// The number of consecutive failed drains of each partition.
-    failed_drains: RefCell<BTreeMap<PartitionId, u32>>,
 }
 
 /// The leader's state for its term. Empty on other nodes.
@@ -195,7 +193,6 @@ impl Membership {
             limits: init.limits,
             reporting: RefCell::default(),
             fetching: Cell::new(false),
-            failed_drains: RefCell::default(),
         });
         membership.start_voter(init.raft_log)?;
         Ok(membership)

@@ -359,7 +359,7 @@ fn idle_slow_log_gets_no_replicas_until_it_is_repaired() {
     });
 }
 
-/// The truncates of one file run in turn, and a drain waits for all that it has admitted.
+/// The truncates of one file run in turn, and together take longer than a drain may.
 #[test]
 fn queued_truncates_do_not_keep_a_role_on_a_slow_log() {
     with_faulty(Role::Voter, 2, false, async |cluster| {
@@ -375,9 +375,7 @@ fn queued_truncates_do_not_keep_a_role_on_a_slow_log() {
         });
         let relief = async {
             cluster.faulty.log_disk.set_extra_latency(Duration::from_millis(300));
-            let began = world.rt.now();
-            let is_relieved = cluster.within(180, || !cluster.has_replicas()).await;
-            println!("the roles moved after {:.1?}", world.rt.now().since(began));
+            let is_relieved = cluster.within(LIMIT_S, || !cluster.has_replicas()).await;
             is_done.set(true);
             is_relieved
         };

@@ -342,6 +342,7 @@ fn overwritten_file_is_synced_at_its_close_unless_sync_age_is_off() {
 fn replacement_is_synced_soon_despite_a_handover() {
     simulate(3, async |world, owner| {
         set_threshold(world, 90).await;
+        execute(world, &Command::annex(AnnexChange::SyncAge(600))).await;
         write(owner, "/checkpoint", 1).await;
         assert_eq!(run(owner, Residency::Sync, "/").await, [""; 0]);
         write(owner, "/draft", 2).await;
