@@ -39,9 +39,7 @@ const STEPS: &[Step] = &[
     ("the tasks of an array, and srun --bb", |site| jobs(site, "array; interactive")),
     ("a job's output is a write-back tree", |site| jobs(site, "write_back_tree")),
     ("a job is held until its input exists", |site| jobs(site, "missing_input")),
-    ("a failed stage-out holds the next job", |site| {
-        jobs(site, "failed_stage_out afterburstbuffer")
-    }),
+    ("a failed stage-out holds the next job", |site| jobs(site, "held_successor afterburstbuffer")),
     ("another user's private file is neither staged nor discarded", private_file),
     ("the controller restarts while a job runs", restart_while_running),
     ("jobs wait while the buffer is down, and across a restart", outage),
@@ -81,7 +79,7 @@ const STEPS: &[Step] = &[
     }),
     ("prolog: a requeued job", requeued),
     ("prolog: a write-back tree", |site| jobs(site, "write_back_tree")),
-    ("prolog: a failed stage-out", |site| jobs(site, "failed_stage_out afterok")),
+    ("prolog: a failed stage-out", |site| jobs(site, "held_successor afterok")),
     ("prolog: a wrong directive and a private file", |site| {
         jobs(site, "refused_by_prolog; refused_without_lua")
     }),

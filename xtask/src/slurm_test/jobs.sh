@@ -241,7 +241,7 @@ missing_input() {
 }
 
 # Slurm would start the successor, although the output is not on the backing file system.
-failed_stage_out() {
+held_successor() {
     local producer
     create failed-out
     submit alice '#SBATCH --hold' '#BB_LUA SYNC absent' true
