@@ -24,7 +24,7 @@ const MAP_AGE: Duration = Duration::from_secs(1);
 /// One version of a file that is changed out of band: when it was written, and its contents.
 pub type ExternalVersion = (Moment, Vec<u8>);
 
-/// The client hosts whose writable opens are coherent.
+/// The client hosts whose opens are coherent.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Claimers {
     /// No host, as with close-to-open consistency.
