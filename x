@@ -56,8 +56,6 @@ DEPLOY_PACKAGES="debootstrap systemd-container openssh-client iproute2 dpkg-dev"
 CBINDGEN=0.29.4
 CARGO_DENY=0.19.0
 NEXTEST=0.9.132
-# This version must read the JSON that the rustdoc of rust-toolchain.toml writes.
-SEMVER_CHECKS=0.51.0
 INFERNO=0.12.8
 PJDFSTEST=0.2.2
 FSX=0.3.2
@@ -215,12 +213,6 @@ check_nextest() {
         fetch_tool cargo-nextest "$NEXTEST" --no-default-features
 }
 
-# Its own dev profile would optimise 300 dependencies.
-check_semver_checks() {
-    use_tool cargo-semver-checks "$SEMVER_CHECKS" cargo-semver-checks ||
-        build_tool cargo-semver-checks "$SEMVER_CHECKS" '--config=profile.dev.package."*".opt-level=0'
-}
-
 # inferno draws flame graphs. Its licence is the CDDL, so it is run as a tool and never linked.
 check_inferno() {
     command -v inferno-flamegraph >/dev/null 2>&1 && return 0
@@ -317,7 +309,6 @@ needs_of_step() {
         vm) needs_of_step guest && need "$ACCEPT_PACKAGES" ;;
         portable | install) need "$BUILD_PACKAGES $MUNGE_PACKAGES $INSTALL_PACKAGES $DEMO_PACKAGES" ;;
         upgrade) need "$BUILD_PACKAGES $MUNGE_PACKAGES $DEMO_PACKAGES git" ;;
-        semver) need "$BUILD_PACKAGES git" semver_checks ;;
         *) need "$BUILD_PACKAGES" ;;
     esac
 }

@@ -23,7 +23,6 @@ mod python;
 mod releases;
 mod scale;
 mod scord;
-mod semver;
 mod sim;
 mod slurm_test;
 mod spdk;

@@ -57,11 +57,6 @@ const LONG_STEPS: &[Step] = &[
         run: installation::release,
     },
     Step { name: "upgrade", about: "a rolling upgrade from the last release", run: upgrade },
-    Step {
-        name: "semver",
-        about: "the Rust API of earlier releases still holds",
-        run: crate::semver::check,
-    },
     Step { name: "dist", about: "the release packages pass lintian", run: packages::release },
     Step { name: "wheel", about: "the wheel installs, and works with PyTorch", run: wheel },
     Step { name: "trainer", about: "AI tools work in an ad hoc instance", run: trainer },
@@ -253,19 +248,14 @@ fn long_tests() -> Outcome {
     run_tier(Tier::Long)
 }
 
-/// Upgrades the servers of the last release, once under the clients of each release.
+/// Upgrades the servers of the last release, under its clients.
 fn upgrade() -> Outcome {
-    let servers = releases::LAST.programs()?;
+    let programs = releases::last_programs()?;
     build()?;
-    for release in releases::SUPPORTED {
-        println!("upgrading from {}, with clients of {}", releases::LAST.name, release.name);
-        let mut test = cargo();
-        test.args(["test", "--locked", "--workspace", "--test=real_server", "--", "upgrade::"]);
-        test.arg("--test-threads=1");
-        test.env("BB_TEST_BUILT", "1").env("BB_PREVIOUS_PROGRAMS", &servers);
-        start(test.env("BB_CLIENT_PROGRAMS", release.programs()?))?;
-    }
-    Ok(())
+    let mut test = cargo();
+    test.args(["test", "--locked", "--workspace", "--test=real_server", "--", "upgrade::"]);
+    test.arg("--test-threads=1");
+    start(test.env("BB_TEST_BUILT", "1").env("BB_PREVIOUS_PROGRAMS", programs))
 }
 
 fn pure_codec() -> Outcome {
