@@ -1,10 +1,9 @@
-//! A rolling upgrade under load. `./x test --long` sets `BB_PREVIOUS_PROGRAMS` to the last release,
-//! and `BB_CLIENT_PROGRAMS` to the clients of an earlier one. Without them, the
-//! test replaces this build by itself.
+//! A rolling upgrade under load. `./x test --long` sets `BB_PREVIOUS_PROGRAMS` to the last release.
+//! Without it, the tests replace this build by itself.
 
 use std::fs::{self, File, Permissions};
 use std::io::Write;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,6 +24,11 @@ use crate::support::{TestCluster, bbd, bytes, pause, random, read, write};
 fn install(file: &Path, link: &Path) {
     let _ = fs::remove_file(link);
     std::os::unix::fs::symlink(file, link).expect("links");
+}
+
+fn previous_programs() -> PathBuf {
+    let own = || bbd().parent().expect("a directory").to_owned();
+    std::env::var_os("BB_PREVIOUS_PROGRAMS").map_or_else(own, PathBuf::from)
 }
 
 /// Whether the servers have enabled the format that transfers need.
@@ -156,13 +160,10 @@ fn run_mpi_job(mounts: [&Path; 2], scratch: &Path, stop: &AtomicBool) -> Vec<u8>
 
 #[test]
 fn real_rolling_upgrade_keeps_clients_running() {
-    let new = bbd().parent().expect("a directory").to_owned();
-    let directory_in = |name| std::env::var_os(name).map_or_else(|| new.clone(), PathBuf::from);
-    let old = directory_in("BB_CLIENT_PROGRAMS");
+    let old = previous_programs();
     let installed = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
     let programs = installed.path().to_owned();
-    install(&directory_in("BB_PREVIOUS_PROGRAMS").join("bbd"), &programs.join("bbd"));
-    for program in ["bbctl", "bbadm", "bbfs"] {
+    for program in ["bbd", "bbctl", "bbadm", "bbfs"] {
         install(&old.join(program), &programs.join(program));
     }
     let servers = vec![server(2, 256); 3];
@@ -214,6 +215,76 @@ fn real_rolling_upgrade_keeps_clients_running() {
     }
 }
 
+/// Three opens of one file: a writer of each release, and a reader of this build.
+struct SharedCounter {
+    writers: [File; 2],
+    reader: File,
+}
+
+impl SharedCounter {
+    fn new(name: &str, [old, new, reading]: [&TestMount; 3]) -> Self {
+        fs::write(old.join(name), 0_u64.to_le_bytes()).expect("writes");
+        let open = |mount: &TestMount| {
+            File::options().read(true).write(true).open(mount.join(name)).expect("opens")
+        };
+        let reader = File::open(reading.join(name)).expect("opens");
+        Self { writers: [open(old), open(new)], reader }
+    }
+
+    fn value(file: &File) -> u64 {
+        let mut bytes = [0; 8];
+        file.read_exact_at(&mut bytes, 0).expect("reads");
+        u64::from_le_bytes(bytes)
+    }
+
+    /// The writers add to the counter in turn. A primary of the last release lets the reader lag.
+    fn count(&self, may_lag: bool) {
+        let start = Self::value(&self.writers[0]);
+        for (value, writer) in (start..start + 4).zip(self.writers.iter().cycle()) {
+            assert_eq!(Self::value(writer), value);
+            writer.write_all_at(&(value + 1).to_le_bytes(), 0).expect("writes");
+            if may_lag {
+                Self::value(&self.reader);
+            } else {
+                assert_eq!(Self::value(&self.reader), value + 1);
+            }
+        }
+        let is_current = || Ok(Self::value(&self.reader) == start + 4);
+        clock::wait("the reader", 10, is_current).expect("follows");
+    }
+}
+
+/// Clients that are upgraded before their servers keep working, and become coherent with them.
+#[test]
+fn real_mounts_of_both_releases_share_open_files_during_an_upgrade() {
+    if !can_mount() {
+        return;
+    }
+    let installed = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
+    let programs = installed.path().to_owned();
+    for program in ["bbd", "bbctl", "bbadm", "bbfs"] {
+        install(&previous_programs().join(program), &programs.join(program));
+    }
+    let servers = vec![server(1, 256); 3];
+    let mut cluster = TestCluster::started(ClusterSpec { programs, ..spec(servers) });
+    cluster.wait_until_balanced(60).expect("the cluster forms");
+    let old = TestMount::new(&cluster, &[]);
+    install(&bbd(), &installed.path().join("bbd"));
+    install(&bbfs(), &installed.path().join("bbfs"));
+    let new = TestMount::new(&cluster, &[]);
+    let reading = TestMount::new(&cluster, &[]);
+    // Three files are likely to have primaries of both releases.
+    let counters = ["a", "b", "c"].map(|name| SharedCounter::new(name, [&old, &new, &reading]));
+    for index in 0..cluster.servers.len() {
+        counters.iter().for_each(|counter| counter.count(true));
+        cluster.stop(index);
+        cluster.start(index);
+        cluster.wait_until_full(120);
+    }
+    counters.iter().for_each(|counter| counter.count(true));
+    counters.iter().for_each(|counter| counter.count(false));
+}
+
 /// The configuration has never mentioned encryption, and the old clients still run.
 fn assert_all_encrypted(cluster: &TestCluster) {
     let status = cluster.status();
@@ -227,10 +298,9 @@ fn assert_all_encrypted(cluster: &TestCluster) {
 /// Follows CHANGELOG.md: the check stops the upgrade, and then both of its choices work.
 #[test]
 fn real_upgrade_without_authentication_stops_and_names_both_choices() {
-    let previous = std::env::var_os("BB_PREVIOUS_PROGRAMS").map(PathBuf::from);
     let installed = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
     let programs = installed.path().to_owned();
-    install(&previous.map_or_else(bbd, |previous| previous.join("bbd")), &programs.join("bbd"));
+    install(&previous_programs().join("bbd"), &programs.join("bbd"));
     for program in ["bbctl", "bbadm"] {
         install(&bbd().with_file_name(program), &programs.join(program));
     }
