@@ -29,8 +29,8 @@ TEST_PACKAGES="strace iproute2 nftables munge libmunge2 g++ mpich libmpich-dev"
 TEST_PACKAGES="$TEST_PACKAGES libibverbs-dev librdmacm-dev jq xz-utils libibverbs1 librdmacm1"
 # The tests of file identity mount a directory through FUSE.
 TEST_PACKAGES="$TEST_PACKAGES bindfs fuse3"
-# The tests of a job's mount look for its process.
-TEST_PACKAGES="$TEST_PACKAGES procps"
+# The tests of a job's mount look for its process, and start containers and fakeroot on it.
+TEST_PACKAGES="$TEST_PACKAGES procps bubblewrap fakeroot"
 # fincore shows the pages that the mount keeps.
 TEST_PACKAGES="$TEST_PACKAGES util-linux-extra"
 # Programs that run on the mount. pjdfstest links libacl.

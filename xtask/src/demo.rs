@@ -101,7 +101,8 @@ pub fn run(arguments: &Arguments) -> Outcome {
 
 /// Builds the programs and the preload library, and returns their directory.
 fn build() -> Result<PathBuf, String> {
-    let packages = ["server", "cli", "fuse", "preload"].map(|name| format!("--package=bb-{name}"));
+    let packages =
+        ["server", "cli", "fuse", "preload", "paths"].map(|name| format!("--package=bb-{name}"));
     start(cargo().args(["build", "--locked", "--profile=demo"]).args(packages))?;
     Ok(target_directory()?.join("demo"))
 }

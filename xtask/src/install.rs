@@ -59,6 +59,8 @@ const LIBRARY: &str = "libbb_client.so.1";
 const LIBRARY_NAMES: [&str; 2] = ["libbb_client.so", "libim_client.so"];
 /// The file name of the preload library.
 pub const PRELOAD_LIBRARY: &str = "libbb_preload.so";
+/// The file name of the path translator.
+pub const TRANSLATOR: &str = "libbb_paths.so";
 /// The file name of the tracer.
 pub const TRACER: &str = "libbb_trace.so";
 /// The device benchmark, below the prefix. It overwrites devices, so it stays out of `PATH`.
@@ -191,17 +193,27 @@ pub fn lay_out(
     symbols: Symbols,
 ) -> Outcome {
     let scratch = tempfile::tempdir().map_err(|error| format!("temporary directory: {error}"))?;
-    let Binaries { library, preload, tracer, hercules, archive, admire, programs, benchmark } =
-        match symbols {
-            Symbols::Keep => binaries,
-            Symbols::Strip => &binaries.stripped_into(scratch.path())?,
-        };
+    let Binaries {
+        library,
+        preload,
+        translator,
+        tracer,
+        hercules,
+        archive,
+        admire,
+        programs,
+        benchmark,
+    } = match symbols {
+        Symbols::Keep => binaries,
+        Symbols::Strip => &binaries.stripped_into(scratch.path())?,
+    };
     for (name, licence) in licences {
         copy(licence, &prefix.join(licence_path(name)), 0o644)?;
     }
     let here = root().join("client-lib/c-api");
     copy(library, &prefix.join("lib").join(LIBRARY), 0o755)?;
     copy(preload, &prefix.join("lib").join(PRELOAD_LIBRARY), 0o755)?;
+    copy(translator, &prefix.join("lib").join(TRANSLATOR), 0o755)?;
     copy(tracer, &prefix.join("lib").join(TRACER), 0o755)?;
     if let Some(benchmark) = benchmark {
         copy(benchmark, &prefix.join(DEVICE_BENCHMARK), 0o755)?;

@@ -114,7 +114,7 @@ pub fn run(options: &Options, workdir: &Workdir, programs: &Path) -> Result<(), 
 
 fn ways_to(cluster: &Cluster, second_mount: &Path) -> Vec<Way> {
     let mut bbctl = cluster.client_command("bbctl");
-    bbctl.args(["run", "--mount-point"]).arg(cluster.mount_point()).arg("--");
+    bbctl.args(["run", "--preload", "--mount-point"]).arg(cluster.mount_point()).arg("--");
     let words = std::iter::once(bbctl.get_program()).chain(bbctl.get_args());
     let preload: Vec<OsString> = words.map(OsString::from).collect();
     let first_mount = cluster.mount_point();

@@ -25,7 +25,10 @@ pub struct Output {
 }
 
 /// A program of this library's installation, or else the one in `PATH`.
-fn program(name: &str) -> io::Result<PathBuf> {
+///
+/// # Errors
+/// There is no such program.
+pub fn program(name: &str) -> io::Result<PathBuf> {
     let own = PathBuf::from(OsString::from_vec(crate::keeper::own_library()?));
     // A program that was linked statically may lie below a directory that others can write to.
     let is_installed =

@@ -46,6 +46,17 @@ fn from_status(status: &[u8]) -> Option<u32> {
     u32::from_str_radix(std::str::from_utf8(line).ok()?.trim(), 8).ok()
 }
 
+/// Corrects the result `count` of getgroups(2). The user namespace of a job's mount hides the groups.
+///
+/// # Safety
+/// The other arguments are those of that call.
+pub unsafe fn restore_groups(count: libc::c_int, capacity: libc::c_int, groups: *mut libc::gid_t) {
+    if let (1.., Ok(len @ 1..)) = (capacity, usize::try_from(count)) {
+        // SAFETY: the call has stored that many groups.
+        bb_client::restore_groups(unsafe { std::slice::from_raw_parts_mut(groups, len) });
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -10,8 +10,11 @@ use std::ffi::CStr;
 use bb_client::blocking::Client;
 
 use crate::credentials;
-use crate::ffi_boundary::Result;
+use crate::ffi_boundary::{Errno, Result};
 use crate::paths::MountPoints;
+
+/// The errors for a path that does not exist in the cluster.
+const MISSING: [i32; 3] = [libc::ENOENT, libc::ENOTDIR, libc::EXDEV];
 
 /// The mount points with which to resolve `path`. Connects only for an absolute path that has the
 /// prefix, which needs the cluster in any case.
@@ -20,25 +23,50 @@ pub fn mounts_for<'a>(
     path: &CStr,
     connect: impl FnOnce() -> Result<Client>,
 ) -> Result<Cow<'a, MountPoints>> {
+    if literal_reading(mounts, path)?.is_none() {
+        return Ok(Cow::Borrowed(mounts));
+    }
+    let client = connect()?;
+    let mode_of = |path: &[u8]| match client.acting_as(credentials::current()).stat(path) {
+        Ok(found) => Ok(found.mode),
+        // The error of a missing file must not become the text of the caller's last error.
+        Err(error) if MISSING.contains(&error.errno()) => Err(Errno(error.errno())),
+        Err(error) => Err(error.into()),
+    };
+    mounts_with(mounts, path, &client.mount_point().unwrap_or_default(), mode_of)
+}
+
+/// Like [`mounts_for`], with the cluster's `mount_point`, which is empty if it has none. `mode_of`
+/// examines a path in the cluster.
+pub(crate) fn mounts_with<'a>(
+    mounts: &'a MountPoints,
+    path: &CStr,
+    mount_point: &str,
+    mode_of: impl FnOnce(&[u8]) -> Result<u32>,
+) -> Result<Cow<'a, MountPoints>> {
     let configured = Cow::Borrowed(mounts);
+    let literal = literal_reading(mounts, path)?.filter(|_| !mount_point.is_empty());
+    let Some(literal) = literal else { return Ok(configured) };
+    let Some(evidence) = evidence(&literal, mount_point.as_bytes()) else { return Ok(configured) };
+    match mode_of(evidence) {
+        Ok(mode) if mode & libc::S_IFMT == libc::S_IFDIR => return Ok(configured),
+        Ok(_) if evidence == literal => return Ok(configured),
+        Ok(_) => {}
+        Err(Errno(errno)) if MISSING.contains(&errno) => {}
+        Err(error) => return Err(error),
+    }
+    Ok(Cow::Owned(MountPoints::new(mount_point, "")))
+}
+
+/// The literal reading of `path`, if the cluster's mount point could give it another.
+fn literal_reading(mounts: &MountPoints, path: &CStr) -> Result<Option<Vec<u8>>> {
     if mounts.has_backing() || !is_prefixed_and_absolute(path.to_bytes()) {
-        return Ok(configured);
+        return Ok(None);
     }
     let literal = MountPoints::default().resolve(path)?;
     // The two differ for a path under the buffer's mount point.
     let is_literal = literal == mounts.resolve(path)?;
-    let Some(literal) = literal.filter(|_| is_literal) else { return Ok(configured) };
-    let client = connect()?;
-    let Some(mount_point) = client.mount_point() else { return Ok(configured) };
-    let Some(evidence) = evidence(&literal, mount_point.as_bytes()) else { return Ok(configured) };
-    match client.acting_as(credentials::current()).stat(evidence) {
-        Ok(found) if found.mode & libc::S_IFMT == libc::S_IFDIR => return Ok(configured),
-        Ok(_) if evidence == literal => return Ok(configured),
-        Ok(_) => {}
-        Err(error) if [libc::ENOENT, libc::ENOTDIR, libc::EXDEV].contains(&error.errno()) => {}
-        Err(error) => return Err(error.into()),
-    }
-    Ok(Cow::Owned(MountPoints::new(&mount_point, "")))
+    Ok(literal.filter(|_| is_literal))
 }
 
 /// The depth of `path` if it is above the cluster's mount point, and none is configured. Call this

@@ -20,6 +20,12 @@ pub fn has_launcher() -> bool {
     RANK_VARIABLES.iter().any(|name| std::env::var_os(name).is_some())
 }
 
+/// False for the tasks of a launcher, except for the first.
+pub fn is_first_task() -> bool {
+    let mut names = RANK_VARIABLES.iter().chain(&["SLURM_PROCID"]);
+    names.find_map(std::env::var_os).is_none_or(|rank| rank == "0")
+}
+
 /// True if the process has a launcher, or has an MPI library at the first call. A single rank needs
 /// no launcher.
 pub fn is_rank() -> bool {

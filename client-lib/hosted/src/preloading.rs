@@ -12,6 +12,8 @@ pub const LIBRARY: &str = "libbb_preload.so";
 /// Its other name, under which it takes its settings from the variables of Hercules.
 pub const HERCULES_LIBRARY: &str = "libimss_posix.so";
 
+/// The file name of the path translator, which a job on a mount has instead.
+pub const TRANSLATOR: &str = "libbb_paths.so";
 /// The file name of the tracer.
 pub const TRACER: &str = "libbb_trace.so";
 /// While this variable equals `LD_PRELOAD`, the library serves only the layers of `bbctl trace`, and leaves the
@@ -26,6 +28,11 @@ pub fn entries(list: &[u8]) -> impl Iterator<Item = &OsStr> {
 /// True if `path` names a copy of the library.
 pub fn is_library(path: &OsStr) -> bool {
     [LIBRARY, HERCULES_LIBRARY].iter().any(|name| Path::new(path).ends_with(name))
+}
+
+/// True if `path` names a copy of the path translator.
+pub fn is_translator(path: &OsStr) -> bool {
+    Path::new(path).ends_with(TRANSLATOR)
 }
 
 /// Why a program ignores `LD_PRELOAD`, as the predicate of a sentence.

@@ -2,11 +2,15 @@
 //! exits before the `tee` that writes its log, and a signal ends a wrapper before its program.
 
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::fs;
 use std::io::IsTerminal;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
 use std::process::{Command, ExitStatus};
 
+use bb_hosted::job_mount::view::POINT;
 use bb_staging::error::Result;
 use bb_staging::{events, text};
 use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, set_child_subreaper, wait};
@@ -164,20 +168,29 @@ fn reap(child: Pid) -> Option<ExitStatus> {
     found
 }
 
-/// The preload library keeps a file in memory for each open file.
+/// The preload library keeps a file in memory for each open file. Other jobs have them on a mount.
 fn has_open_files(pid: Pid) -> bool {
+    let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+    let mut variables = environment.split(|byte| *byte == 0);
+    let point =
+        variables.find_map(|entry| entry.strip_prefix(POINT.as_bytes())?.strip_prefix(b"="));
+    let point = point.map(|bytes| Path::new(OsStr::from_bytes(bytes)));
+    // The kernel shows paths without symbolic links.
+    let point = point.map(|path| path.canonicalize().unwrap_or_else(|_| path.to_owned()));
     let entries = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-    entries
-        .filter_map(|entry| entry.path().read_link().ok())
-        .any(|target| target.to_string_lossy().starts_with("/memfd:placeholder"))
+    entries.filter_map(|entry| entry.path().read_link().ok()).any(|target| {
+        target.to_string_lossy().starts_with("/memfd:placeholder")
+            || point.as_ref().is_some_and(|point| target.starts_with(point))
+    })
 }
 
-/// Movers and agents run without the preload library. The environment is empty during an exec.
+/// Movers and agents run without a preloaded library. The environment is empty during an exec.
 fn may_use_buffer(pid: Pid) -> bool {
     let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
     let words = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     // The job's mount ends its sessions just after the job.
     words.starts_with(b"bbfs\0--for-job\0")
+        || words.starts_with(b"bbfs\0--keeper\0")
         || environment.is_empty()
         || environment.split(|byte| *byte == 0).any(|entry| entry.starts_with(b"LD_PRELOAD="))
 }

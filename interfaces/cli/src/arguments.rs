@@ -138,15 +138,15 @@ pub enum Command {
     /// Move or rename files and directories
     #[command(after_help = example("mv /run17/state.new /run17/state.h5"))]
     Mv(Mv),
-    /// Run a program with the preload library, so that its I/O goes directly to the servers.
+    /// Run a program that uses the buffer.
     ///
-    /// The program and its children use the client library for paths under the mount point and for
-    /// paths with the prefix "ime:". The options --server, --timeout and --net-if apply to them.
-    /// If a mount point is set and has no mount, the job gets its own there.
+    /// The program and its children find the buffer under the mount point, and through paths with
+    /// the prefix "ime:". If the host has no mount there, the job gets its own, to which --server,
+    /// --timeout and --net-if apply. If the host allows none, the program uses the preload library.
     ///
     /// The exit status is the program's. It is 127 if the program was not found, 126 if it could
-    /// not be started, and 125 if the library is missing, a setting is invalid or the mount of
-    /// --one-path is not possible.
+    /// not be started, and 125 if a library is missing, a setting is invalid, the job's mount
+    /// cannot connect, or the mount of --one-path is not possible.
     #[command(after_help = example("run --mount-point /bb -- wc -l /bb/run17/job.log"))]
     Run(Run),
     /// Run a buffer of your own in the memory or on the disks of a job's nodes, without root.

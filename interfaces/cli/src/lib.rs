@@ -19,7 +19,6 @@ mod interrupt;
 mod job;
 mod list;
 mod namespace;
-mod one_path;
 mod operations;
 mod output;
 mod progress;

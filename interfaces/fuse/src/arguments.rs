@@ -63,10 +63,19 @@ struct Arguments {
     network_stack: Option<String>,
     /// Keep a mount for the job whose socket is standard input
     #[arg(long, hide = true, requires = "mount_point")]
-    for_job: bool,
+    keeper: bool,
     /// Show this mount of the buffer to the job
-    #[arg(long, value_name = "DIRECTORY", hide = true, requires = "for_job")]
+    #[arg(long, value_name = "DIRECTORY", hide = true, requires = "keeper")]
     bind: Option<PathBuf>,
+    /// Serve the mount of the keeper that has started this process
+    #[arg(long, hide = true, requires_all = ["mount_point", "device"])]
+    for_job: bool,
+    /// The device number of that mount
+    #[arg(long, value_name = "MAJOR:MINOR", hide = true, requires = "for_job")]
+    device: Option<String>,
+    /// Show all files as this user's, for a mount in a user namespace
+    #[arg(long, hide = true, requires = "for_job")]
+    own_ids: bool,
     /// Write the manual page and the shell completions into a directory
     #[arg(long, value_name = "DIRECTORY", hide = true, exclusive = true)]
     write_documents: Option<PathBuf>,
@@ -101,6 +110,12 @@ struct HelperArguments {
 enum Form {
     Direct(Arguments),
     Helper(HelperArguments),
+}
+
+/// The two processes of a [job's mount](crate::job).
+pub enum JobRole<'a> {
+    Keeper { point: &'a Path, bind: Option<&'a Path> },
+    Service { point: &'a Path, device: &'a str, shows_own_ids: bool },
 }
 
 /// The program's name and arguments.
@@ -158,14 +173,15 @@ impl Invocation {
         }
     }
 
-    /// The mount point and the value of `--bind`, if `--for-job` was given.
-    pub fn for_job(&self) -> Option<(&Path, Option<&Path>)> {
-        match &self.form {
-            Form::Direct(Arguments { for_job: true, mount_point: Some(point), bind, .. }) => {
-                Some((point, bind.as_deref()))
-            }
-            _ => None,
+    /// The process of a job's mount that the arguments ask for.
+    pub fn job_role(&self) -> Option<JobRole<'_>> {
+        let Form::Direct(arguments) = &self.form else { return None };
+        let point = arguments.mount_point.as_deref()?;
+        if arguments.keeper {
+            return Some(JobRole::Keeper { point, bind: arguments.bind.as_deref() });
         }
+        let device = arguments.device.as_deref().filter(|_| arguments.for_job)?;
+        Some(JobRole::Service { point, device, shows_own_ids: arguments.own_ids })
     }
 
     /// The options of the mount. Those on the command line replace those in `ime-fuse.conf`.

@@ -1,5 +1,6 @@
 //! `bbfs` mounts the buffer as a POSIX file system.
 
+mod address_space;
 mod arguments;
 mod attributes;
 mod caches;
@@ -32,7 +33,7 @@ use std::process::ExitCode;
 
 use bb_client::config::Config;
 
-use crate::arguments::Invocation;
+use crate::arguments::{Invocation, JobRole};
 use crate::daemon::Daemon;
 use crate::filesystem::Bbfs;
 use crate::mount::Mount;
@@ -49,8 +50,14 @@ fn main() -> ExitCode {
     if let Some(path) = invocation.to_clean_up() {
         return MountPoint::clean_up(path).map_or_else(|why| fail(why, 1), |()| ExitCode::SUCCESS);
     }
-    if let Some((point, bind)) = invocation.for_job() {
-        return job::keep(point, bind).map_or_else(|why| fail(why, 1), |()| ExitCode::SUCCESS);
+    if let Some(role) = invocation.job_role() {
+        let result = match role {
+            JobRole::Keeper { point, bind } => job::keep(point, bind),
+            JobRole::Service { point, device, shows_own_ids } => {
+                job::serve(point, device, shows_own_ids)
+            }
+        };
+        return result.map_or_else(|why| fail(why, 1), |()| ExitCode::SUCCESS);
     }
     let options = match invocation.options() {
         Ok(options) => options,
@@ -100,6 +107,7 @@ fn run(invocation: &Invocation, options: &Options) -> Result<(), Failure> {
         _ => {}
     }
     one_path::check_no_server_sees(mount_point.path()).map_err(Failure::Refused)?;
+    address_space::prepare()?;
     let daemon = Daemon::start(options.foreground)?;
     log::start(&settings.log, &invocation.name)?;
     // The record of each calling thread has descriptors.

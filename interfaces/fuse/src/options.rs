@@ -78,7 +78,7 @@ impl Options {
     /// The defaults for this machine.
     pub fn new() -> Self {
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
-        Self {
+        let mut defaults = Self {
             mount_point: None,
             settings: Overrides::new(),
             kernel: Vec::new(),
@@ -93,7 +93,9 @@ impl Options {
             inodes: 65_536,
             direct_read_bytes: None,
             warnings: Vec::new(),
-        }
+        };
+        crate::address_space::shrink(&mut defaults);
+        defaults
     }
 
     /// Applies one item of `-o`. With `sloppy`, an unknown one is ignored.

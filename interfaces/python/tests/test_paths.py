@@ -77,7 +77,7 @@ def read(interface, path, mount, run):
         words = [sys.executable, "-S", "-c", READ_IN_C, os.environ["BB_TEST_LIBRARY"], path]
         return output(words, env=environment)
     assert interface == "preload library"
-    return output([BBCTL, "run", "--", "cat", path], env=environment)
+    return output([BBCTL, "run", "--preload", "--", "cat", path], env=environment)
 
 
 def result(row, interface, places, monkeypatch):

@@ -17,7 +17,7 @@ const REQUIRED: [&str; 6] = [
      usr/lib/libbb_preload.so usr/lib/systemd/system/bbfs@.service usr/share/man/man5/bb.conf.5.gz \
      usr/share/bash-completion/completions/bbctl usr/share/doc/burstbay/LICENSE-rust-crates \
      usr/share/burstbay/examples/client.conf etc/security/limits.d/burstbay.conf \
-     usr/bin/iot usr/bin/ipsctl usr/bin/llfie usr/lib/libbb_trace.so \
+     usr/bin/iot usr/bin/ipsctl usr/bin/llfie usr/lib/libbb_trace.so usr/lib/libbb_paths.so \
      usr/bin/imssfs usr/lib/libimss_posix.so usr/lib/libimss_shared.so.1 usr/lib/libbb_admire.so.1",
     "usr/bin/bbd usr/lib/systemd/system/bbd.service usr/share/man/man8/bbd.8.gz \
      usr/share/burstbay/examples/server.conf usr/share/burstbay/monitoring/burstbay-alerts.yml \

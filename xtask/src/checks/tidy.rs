@@ -98,6 +98,7 @@ const ALLOWED_IMPORTS: &[(&str, &str)] = &[
     ),
     ("interfaces/python", "foundation/proto client-lib client-lib/hosted client-lib/staging"),
     ("interfaces/preload/intercept", "foundation/interpose"),
+    ("interfaces/preload/paths", "foundation/interpose client-lib/hosted"),
     (
         "interfaces/preload/library",
         "foundation/proto foundation/runtime client-lib client-lib/hosted interfaces/preload/intercept foundation/interpose interfaces/preload/cache interfaces/trace/icf interfaces/trace/spool",

@@ -51,7 +51,11 @@ pub fn run(commands: Commands<'_>, report: &mut Report) -> Outcome {
     println!("\n== run the job under the preload library, without a mount");
     let job = || {
         let mut bbctl = cluster.client_command("bbctl");
-        bbctl.args(["run", "--mount-point"]).arg(&point).arg("--").arg(&reference.program);
+        bbctl
+            .args(["run", "--preload", "--no-mount", "--mount-point"])
+            .arg(&point)
+            .arg("--")
+            .arg(&reference.program);
         bbctl
     };
     report.rows.push(reference.repeat(

@@ -242,7 +242,7 @@ fn installed_entries(name: &str, path: &Path) -> Result<Vec<(String, Entry)>, St
         }
         ("bin" | "lib/burstbay", _) => vec![(packaged, Entry::Program(path.to_owned()))],
         // Only libraries with a soname belong in /usr/lib, where `bbctl` looks for these.
-        ("lib", file @ (install::PRELOAD_LIBRARY | install::TRACER)) => vec![
+        ("lib", file @ (install::PRELOAD_LIBRARY | install::TRANSLATOR | install::TRACER)) => vec![
             (format!("usr/lib/burstbay/{file}"), Entry::Library(path.to_owned())),
             (packaged, Entry::Link(format!("burstbay/{file}"))),
         ],

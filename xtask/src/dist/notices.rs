@@ -11,11 +11,12 @@ use crate::cargo::{cargo, output};
 use crate::portable::source_packages;
 use crate::vm::at;
 
-const SHIPPED: [&str; 10] = [
+const SHIPPED: [&str; 11] = [
     "bb-admire",
     "bb-bench",
     "bb-capi",
     "bb-hercules",
+    "bb-paths",
     "bb-preload",
     "bb-python",
     "bb-trace",

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use super::{
     DEVICE_BENCHMARK, HERCULES_ARCHIVE, HERCULES_LIBRARY, LIBRARY, PRELOAD_LIBRARY, TRACER,
+    TRANSLATOR,
 };
 use crate::architecture::Architecture;
 use crate::cargo::{command, output, run as start, target_directory};
@@ -90,6 +91,7 @@ impl Build {
 pub struct Binaries {
     pub(super) library: PathBuf,
     pub(super) preload: PathBuf,
+    pub(super) translator: PathBuf,
     pub(super) tracer: PathBuf,
     pub(super) hercules: PathBuf,
     /// The static form of `hercules`.
@@ -118,6 +120,7 @@ impl Binaries {
         Self {
             library: libraries_in.join("libbb_capi.so"),
             preload: libraries_in.join(PRELOAD_LIBRARY),
+            translator: libraries_in.join(TRANSLATOR),
             tracer: libraries_in.join(TRACER),
             hercules: libraries_in.join("libbb_hercules.so"),
             archive: libraries_in.join("libbb_hercules.a"),
@@ -140,6 +143,7 @@ impl Binaries {
         Ok(Self {
             library: stripped(&self.library)?,
             preload: stripped(&self.preload)?,
+            translator: stripped(&self.translator)?,
             tracer: stripped(&self.tracer)?,
             hercules: stripped(&self.hercules)?,
             archive: stripped(&self.archive)?,
@@ -167,6 +171,7 @@ impl Binaries {
         self.programs.iter().chain(&self.benchmark).chain([
             &self.library,
             &self.preload,
+            &self.translator,
             &self.tracer,
             &self.hercules,
             &self.admire,
@@ -233,8 +238,8 @@ pub(super) fn compile(
         toolkit.map_or(Ok(()), |toolkit| toolkit.configure(&mut cargo))?;
         start(&mut cargo)
     };
-    let packages =
-        ["capi", "preload", "trace", "hercules", "admire"].map(|it| format!("--package=bb-{it}"));
+    let packages = ["capi", "preload", "paths", "trace", "hercules", "admire"]
+        .map(|it| format!("--package=bb-{it}"));
     let of_libraries = [&["--lib".to_owned()][..], &packages].concat();
     let select =
         |(name, package): (&str, &str)| [format!("--package={package}"), format!("--bin={name}")];

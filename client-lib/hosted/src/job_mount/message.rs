@@ -20,13 +20,17 @@ const TEXT_BYTES_MAX: usize = 4_096;
 
 /// The first byte of a message.
 pub mod tag {
-    /// From a member, with its [`cluster_key`](super::cluster_key).
+    /// From a member, with its [`cluster_key`](super::cluster_key), a space and the key of its job.
     pub const JOIN: u8 = b'j';
     /// The mount is ready. If it is private, the descriptors are those of the mount namespace, of its
     /// root directory, and of its user namespace, if it has one.
     pub const MOUNTED: u8 = b'm';
     /// The mount shows another cluster.
     pub const FOREIGN: u8 = b'f';
+    /// The mount shows the same cluster, but ends with another job.
+    pub const OTHER_JOB: u8 = b'o';
+    /// The mount cannot connect to the cluster, for the reason in the text.
+    pub const UNREACHABLE: u8 = b'u';
     /// No mount is possible, for the reason in the text.
     pub const FAILED: u8 = b'e';
     /// The same, for all members but the first.
@@ -89,25 +93,23 @@ impl Message {
     }
 }
 
-fn digest(value: impl Hash) -> String {
+pub(super) fn digest(value: impl Hash) -> String {
     let mut hasher = DefaultHasher::new();
     value.hash(&mut hasher);
     format!("{:016x}", hasher.finish())
 }
 
+/// The instance that these settings name.
+pub fn instance_of(config: &Config) -> Option<&str> {
+    let found = config.set_values().find(|(name, value)| *name == "instance" && !value.is_empty());
+    found.map(|(_, instance)| instance)
+}
+
 /// Identifies the cluster of these settings, and the mount point at which it should appear.
 pub fn cluster_key(config: &Config, point: &Path) -> String {
     // The servers of an instance change when it is resized.
-    let instance =
-        config.set_values().find(|(name, value)| *name == "instance" && !value.is_empty());
-    let cluster =
-        instance.map_or_else(|| config.valid_settings().servers, |(_, name)| vec![name.into()]);
-    format!("{}-{}", point_key(point), digest(cluster))
-}
-
-/// The part of a [`cluster_key`] that identifies the mount point.
-pub fn point_key(point: &Path) -> String {
-    digest(point)
+    let servers = || config.valid_settings().servers;
+    digest((point, instance_of(config).map_or_else(servers, |name| vec![name.into()])))
 }
 
 /// The address of a keeper for this user and mount namespace. It has no file, so that a killed keeper

@@ -11,7 +11,7 @@ use crate::ffi_boundary::{Errno, Result};
 use crate::{credentials, learned_mount};
 
 /// The position of the first ".." at or after `from` that follows a slash.
-pub(super) fn next_dots(path: &[u8], from: usize) -> Option<usize> {
+pub(crate) fn next_dots(path: &[u8], from: usize) -> Option<usize> {
     let are_dots =
         |at: &usize| matches!(path[at - 1..], [b'/', b'.', b'.'] | [b'/', b'.', b'.', b'/', ..]);
     (from.max(1)..path.len()).find(are_dots)

@@ -6,16 +6,13 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use bb_client::Client;
+use bb_hosted::job_mount::existing::cluster_of;
 use bb_hosted::paths::strip_ime_prefix;
-use bb_proto::meta;
-use bb_proto::mount_control::{CLUSTER_XATTR, MountedCluster};
+use bb_proto::mount_control::MountedCluster;
 use bb_runtime::mount_table::{self, MountEntry};
 use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
 
 use crate::store::location::join;
-
-/// The kernel's limit for the value of an extended attribute.
-const XATTR_BYTES_MAX: usize = 64 << 10;
 
 /// The servers' directory in the backing directory.
 pub const PRIVATE: &str = ".burstbay";
@@ -41,9 +38,7 @@ pub struct BufferMount {
 impl BufferMount {
     /// Asks `bbfs` for its cluster. An older one does not tell.
     pub fn cluster(&self) -> Option<MountedCluster> {
-        let mut value = vec![0; XATTR_BYTES_MAX];
-        let len = rustix::fs::getxattr(&self.path, CLUSTER_XATTR, &mut value[..]).ok()?;
-        meta::decode(&value[..len]).ok()
+        cluster_of(&self.path)
     }
 
     /// The servers that the mount knows.

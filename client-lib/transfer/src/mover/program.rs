@@ -159,6 +159,7 @@ fn command(
         };
         command.args([
             "run",
+            "--preload",
             "--no-mount",
             "--mount-point",
             MOUNT_POINT,

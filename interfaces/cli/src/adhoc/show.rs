@@ -72,7 +72,7 @@ pub fn list(options: &ConnectionArgs) -> Result<()> {
 pub fn environment(instance: &Instance, preload: bool, options: &ConnectionArgs) -> Result<()> {
     let mut variables = vec![("BB_INSTANCE", instance.path.clone().into_os_string())];
     if preload {
-        variables.extend(bb_instances::programs::loading_variables()?);
+        variables.extend(bb_instances::programs::library_variables()?);
     }
     let variables = variables.iter().map(|(name, value)| (*name, value.to_string_lossy()));
     // Only a NUL byte cannot be quoted.

@@ -15,7 +15,7 @@
 
 mod arguments;
 mod connect;
-mod ctl;
+pub(crate) mod ctl;
 mod forms;
 mod inspect;
 mod parse;

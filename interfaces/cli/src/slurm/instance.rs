@@ -191,7 +191,8 @@ pub fn provide(job: u32, request: &Request) -> Result<Variables> {
         start(&name, &options)?
     };
     let mount_point = instance.state()?.spec.mount_point.unwrap_or_default();
-    let mut values = programs::loading_variables()?;
+    // The translator starts the script and each task again under `bbctl run`, which mounts.
+    let mut values = programs::translator_variables()?;
     values.push(("BB_INSTANCE", instance.path.into()));
     values.push((bb_client::config::instance::MOUNT_VARIABLE, mount_point.into()));
     variables

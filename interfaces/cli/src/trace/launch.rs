@@ -117,6 +117,8 @@ fn environment(
     let adds_library =
         has_layers && !libraries.iter().any(|it| preloading::is_library(it.as_ref()));
     libraries.extend(adds_library.then(|| find_library(LIBRARY)).transpose()?);
+    // The translator passes syscall(2) directly to the kernel.
+    libraries.sort_by_key(|path| preloading::is_translator(path.as_ref()));
     let list = libraries.iter().map(|it| it.as_os_str()).collect::<Vec<_>>().join(OsStr::new(":"));
     let mut all = vec![(VARIABLE, run.encode().into()), ("ASAN_OPTIONS", sanitizer_options())];
     all.extend(adds_library.then(|| (LAYERS_ONLY, list.clone())));

@@ -1,14 +1,18 @@
-//! `bbfs --for-job`: keeps a mount for the processes of one job. See [`bb_hosted::job_mount`] and
+//! `bbfs --keeper`: keeps a mount for the processes of one job. See [`bb_hosted::job_mount`] and
 //! decision 76.
 //!
 //! | module | purpose |
 //! |---|---|
 //! | `members` | answering the job's processes, and waiting for their end |
 //! | `namespace` | the private mount |
+//! | `backing` | showing the backing file system through a private mount |
 //! | `visible` | the mount that all processes of the host see |
+//! | `service` | the keeper's child, which serves the mount |
 
+mod backing;
 mod members;
 mod namespace;
+mod service;
 mod visible;
 
 use std::os::fd::{FromRawFd, OwnedFd};
@@ -16,23 +20,18 @@ use std::os::unix::net::UnixListener;
 use std::path::Path;
 
 use bb_client::config::{Config, Overrides};
-use bb_hosted::job_mount::SLURM_VARIABLES;
+use bb_hosted::job_mount::job;
 use bb_hosted::job_mount::message::{Message, cluster_key, tag};
 
 use self::members::Members;
-use crate::filesystem::Bbfs;
-use crate::mount::Mount;
-use crate::mount_point::MountPoint;
-use crate::options::{CONNECT_TIMEOUT, Options};
-use crate::{daemon, invalidate, log};
+use self::namespace::Private;
+use self::service::Service;
+pub use self::service::serve;
+use self::visible::Visible;
 
-/// The library does most of the job's I/O, so the mount needs few threads and little memory.
-const WORKERS: usize = 2;
-/// Each close has stored its data, so the end of the sessions need not wait longer for the cluster.
-const SHUTDOWN_SECONDS: u32 = 10;
 /// A batch system sends these to all processes of a job, which may then still save a checkpoint.
-const IGNORED_SIGNALS: [i32; 5] =
-    [libc::SIGHUP, libc::SIGINT, libc::SIGTERM, libc::SIGUSR1, libc::SIGUSR2];
+const IGNORED_SIGNALS: [i32; 6] =
+    [libc::SIGHUP, libc::SIGINT, libc::SIGQUIT, libc::SIGTERM, libc::SIGUSR1, libc::SIGUSR2];
 
 /// A mount in the kernel that is not served yet.
 struct Prepared {
@@ -40,10 +39,12 @@ struct Prepared {
     fuse: Option<OwnedFd>,
     /// The mount's device number, as MAJOR:MINOR.
     device: String,
-    /// The descriptors that members need in order to enter a private mount.
-    namespaces: Vec<OwnedFd>,
-    has_user_namespace: bool,
-    visible: Option<visible::Visible>,
+    kind: Kind,
+}
+
+enum Kind {
+    Private(Private),
+    Visible(Visible),
 }
 
 /// Serves the socket on standard input until the job has ended. `bind` is a mount of the whole
@@ -53,82 +54,79 @@ pub fn keep(point: &Path, bind: Option<&Path>) -> Result<(), String> {
         // SAFETY: the call installs no handler.
         unsafe { libc::signal(signal, libc::SIG_IGN) };
     }
+    // The keeper must survive `pkill bbfs`, in order to remove the mount.
+    let _ = rustix::thread::set_name(c"burstbay-mount");
     let config = Config::load(&Overrides::new());
     // SAFETY: no other code of this process uses its standard input.
     let listener = unsafe { UnixListener::from_raw_fd(0) };
-    let mut members = Members::new(listener, cluster_key(&config, point));
-    let source = config.valid_settings().servers.first().cloned().unwrap_or_default();
-    let mut prepared = match prepare(point, &source, bind) {
-        Ok(prepared) => prepared,
-        Err(why) => return members.serve(Message::new(tag::FAILED, why)),
-    };
-    let mount_point = MountPoint::of_job(point, prepared.device.clone());
-    let start = |fuse| {
-        let started = connect(&config, prepared.has_user_namespace)?;
-        let session = mount_point.serve(Bbfs(started.clone()), fuse, &options())?;
-        started.device.get_or_init(|| mount_point.device());
-        invalidate::start(&started, &session)?;
-        Ok::<_, String>((started, session))
-    };
-    let served = match prepared.fuse.take().map(start).transpose() {
-        Ok(served) => served,
-        Err(why) => {
-            mount_point.unmount();
-            drop(prepared);
-            return members.serve(Message::new(tag::FAILED, why));
-        }
-    };
+    let mut members = Members::new(listener, cluster_key(&config, point))?;
+    let prepared = prepare(point, &config, bind).map_err(failure);
+    let started = prepared.and_then(|prepared| start(point, prepared));
     // The job may want to remove its working directory.
     let _ = std::env::set_current_dir("/");
-    let serve_members = move || {
-        members.listen_also(prepared.visible.as_mut().and_then(|mount| mount.listener.take()));
-        let ready = Message { descriptors: prepared.namespaces, ..Message::new(tag::MOUNTED, "") };
-        let result = members.serve(ready);
-        // The sockets are still open, so that a new job waits for this.
-        mount_point.unmount();
-        drop(prepared.visible);
-        result
-    };
-    let Some((mount, session)) = served else { return serve_members() };
-    daemon::spawn("members", serve_members)?;
-    let result = session.run().map_err(|error| format!("cannot serve the mount: {error}"));
-    // SAFETY: the call takes no pointers.
-    unsafe { libc::alarm(SHUTDOWN_SECONDS) };
-    result.and(mount.workers.shut_down())
-}
-
-fn options() -> Options {
-    Options { clients: WORKERS, threads: WORKERS, allow_other: true, ..Options::new() }
-}
-
-fn connect(config: &Config, has_user_namespace: bool) -> Result<std::sync::Arc<Mount>, String> {
-    let mut settings = config.settings().map_err(|error| error.message)?.tracking_jobs_by_default();
-    settings.init_timeout = settings.init_timeout.min(CONNECT_TIMEOUT);
-    log::start(&settings.log, "bbfs")?;
-    log::leave_terminal();
-    Mount::connect(&settings, &Options { shows_own_ids: has_user_namespace, ..options() })
+    match started {
+        Err(mut refusal) => members.serve(&mut refusal, None),
+        Ok((Kind::Private(private), mut service)) => {
+            let descriptors = private.namespaces;
+            let mut ready = Message { descriptors, ..Message::new(tag::MOUNTED, "") };
+            // The kernel keeps a private mount for its last process.
+            members.serve(&mut ready, service.as_mut());
+        }
+        Ok((Kind::Visible(mut visible), mut service)) => {
+            members.add_visible(visible.take_listener(), point)?;
+            let mut ready = Message::new(tag::MOUNTED, "");
+            members.serve(&mut ready, service.as_mut());
+            // The sockets are still open, so that a new job waits for the end of this mount.
+            while !visible.unmount_if_unused() {
+                members.await_request();
+                members.serve(&mut ready, service.as_mut());
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Tries the methods in the order of their side effects.
 ///
-/// A user namespace disables setuid programs, so an ordinary user prefers a visible mount. But Slurm
-/// kills the keeper together with the job, and only a private mount then disappears.
-fn prepare(point: &Path, source: &str, bind: Option<&Path>) -> Result<Prepared, String> {
-    let private = || namespace::prepare(point, source, bind);
-    let visible = || visible::prepare(point, source);
-    let prefers_private = rustix::process::geteuid().is_root()
-        || SLURM_VARIABLES.iter().any(|name| std::env::var_os(name).is_some());
+/// A user namespace disables setuid programs, so an ordinary user prefers a visible mount. But a
+/// scheduler kills the keeper together with the job, and only a private mount then disappears.
+fn prepare(point: &Path, config: &Config, bind: Option<&Path>) -> Result<Prepared, String> {
+    if bind.is_none() {
+        crate::address_space::prepare()?;
+        open_fuse()?;
+    }
+    visible::remove_dead_mounts(point)?;
+    let source = config.valid_settings().servers.first().cloned().unwrap_or_default();
+    let private = || namespace::prepare(point, &source, bind, config);
+    let visible = || visible::prepare(point, &source);
+    let prefers_private = rustix::process::geteuid().is_root() || job::has_scheduler();
     let methods: [&dyn Fn() -> Result<Prepared, String>; 2] =
         if prefers_private { [&private, &visible] } else { [&visible, &private] };
     let mut reasons = Vec::new();
     for method in methods {
         match method() {
             Ok(prepared) => return Ok(prepared),
-            Err(why) if reasons.contains(&why) => {}
             Err(why) => reasons.push(why),
         }
     }
     Err(reasons.join("; "))
+}
+
+/// Returns when the mount answers requests.
+fn start(point: &Path, prepared: Prepared) -> Result<(Kind, Option<Service>), Message> {
+    let Prepared { fuse, device, mut kind } = prepared;
+    let shows_own_ids = matches!(&kind, Kind::Private(private) if private.has_user_namespace());
+    let service =
+        fuse.map(|fuse| Service::start(point, fuse, &device, shows_own_ids)).transpose()?;
+    if let Kind::Private(private) = &mut kind {
+        private.await_backing().map_err(failure)?;
+    }
+    Ok((kind, service))
+}
+
+/// The reply if the host allows no mount.
+fn failure(why: String) -> Message {
+    Message::new(tag::FAILED, why)
 }
 
 /// Opens /dev/fuse.

@@ -8,7 +8,9 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
+use bb_client::config::Config;
 use bb_hosted::job_mount::message::{Message, tag};
+use bb_hosted::job_mount::temporary::is_temporary;
 use bb_runtime::mount_table::BUFFER_TYPE;
 use rustix::io::Errno;
 use rustix::mount::{
@@ -18,52 +20,105 @@ use rustix::mount::{
 use rustix::process::{Pid, WaitOptions, getegid, geteuid, waitpid};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 
-use super::{Prepared, open_fuse};
+use super::backing::{self, Nested};
+use super::{Kind, Prepared, open_fuse};
 use crate::mount_point::device_of;
+use crate::one_path::is_backing_root;
 
 /// The copy of a directory is assembled on this one, which every host has and no job needs meanwhile.
 const WORKSHOP: &str = "/proc/fs";
 /// A larger directory is not copied.
 const ENTRIES_MAX: usize = 1_000;
 
-/// Call this while the process has one thread.
-pub fn prepare(point: &Path, source: &str, bind: Option<&Path>) -> Result<Prepared, String> {
-    if bind.is_none() {
-        open_fuse()?;
+/// A private mount, and the child that completes it.
+pub struct Private {
+    /// The descriptors that members need in order to enter it.
+    pub namespaces: Vec<OwnedFd>,
+    child: Option<Child>,
+}
+
+/// The process that makes the namespaces. It is collected when this is dropped.
+struct Child {
+    pid: Option<Pid>,
+    socket: UnixStream,
+}
+
+impl Drop for Child {
+    fn drop(&mut self) {
+        let _ = self.pid.map(|pid| waitpid(Some(pid), WaitOptions::empty()));
     }
-    let failed = |error: io::Error| format!("cannot make a private mount: {error}");
-    let (ours, theirs) = UnixStream::pair().map_err(failed)?;
+}
+
+impl Private {
+    pub const fn has_user_namespace(&self) -> bool {
+        self.namespaces.len() > 2
+    }
+
+    /// Waits until the mount covers the backing file system too. The mount must answer requests.
+    pub fn await_backing(&mut self) -> Result<(), String> {
+        self.child.take().map_or(Ok(()), |child| receive(&child).map(drop))
+    }
+}
+
+fn failed(error: &io::Error) -> String {
+    format!("cannot make a private mount: {error}")
+}
+
+fn receive(child: &Child) -> Result<Message, String> {
+    let reply = Message::receive(&child.socket).map_err(|error| failed(&error))?;
+    if reply.tag == tag::MOUNTED { Ok(reply) } else { Err(reply.text) }
+}
+
+/// Call this while the process has one thread.
+pub fn prepare(
+    point: &Path,
+    source: &str,
+    bind: Option<&Path>,
+    config: &Config,
+) -> Result<Prepared, String> {
+    let (socket, keeper) = UnixStream::pair().map_err(|error| failed(&error))?;
     // SAFETY: the process has one thread.
-    let child = unsafe { libc::fork() };
-    if child == 0 {
-        let made = make(point, source, bind);
-        let _ = made.unwrap_or_else(|error| Message::new(tag::FAILED, failed(error))).send(&theirs);
+    let pid = unsafe { libc::fork() };
+    if pid == 0 {
+        let reply = match make(point, source, bind, config, &keeper) {
+            Ok(()) => Message::new(tag::MOUNTED, ""),
+            Err(error) => Message::new(tag::FAILED, failed(&error)),
+        };
+        let _ = reply.send(&keeper);
         // SAFETY: the call has no preconditions.
         unsafe { libc::_exit(0) };
     }
-    drop(theirs);
-    let reply = Message::receive(&ours);
-    if child > 0 {
-        let _ = waitpid(Pid::from_raw(child), WaitOptions::empty());
-    }
-    let Message { tag, text, mut descriptors } = reply.map_err(failed)?;
-    if tag != tag::MOUNTED {
-        return Err(text);
-    }
+    drop(keeper);
+    let child = Child { pid: Pid::from_raw(pid.max(0)), socket };
+    let Message { text: device, mut descriptors, .. } = receive(&child)?;
     let fuse = descriptors.pop_if(|_| bind.is_none());
-    let has_user_namespace = descriptors.len() > 2;
-    Ok(Prepared { fuse, device: text, namespaces: descriptors, has_user_namespace, visible: None })
+    let private = Private { namespaces: descriptors, child: Some(child) };
+    Ok(Prepared { fuse, device, kind: Kind::Private(private) })
 }
 
-/// Returns the reply for members, followed by the open /dev/fuse. Its text is the device number.
-fn make(point: &Path, source: &str, bind: Option<&Path>) -> io::Result<Message> {
-    let exists = point.symlink_metadata().is_ok() || fs::create_dir_all(point).is_ok();
+/// Mounts, and sends the keeper the descriptors for members, followed by the open /dev/fuse. The text
+/// of that message is the device number. Then completes the job's view, once the mount is served.
+fn make(
+    point: &Path,
+    source: &str,
+    bind: Option<&Path>,
+    config: &Config,
+    keeper: &UnixStream,
+) -> io::Result<()> {
+    let temporary = point.parent().filter(|_| is_temporary(point));
+    let exists =
+        device_of(point).is_some() || temporary.is_none() && fs::create_dir_all(point).is_ok();
     let has_user_namespace = unshare()?;
     // The host's later mounts still appear here, but no server sees those of the job.
     mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
-    if !exists {
+    if let Some(parent) = temporary {
+        // A directory on the disk would outlive a killed job.
+        mount("tmpfs", parent, "tmpfs", MountFlags::empty(), c"mode=755")?;
+        fs::create_dir(point)?;
+    } else if !exists {
         add_directory(point)?;
     }
+    let nested = is_backing_root(point).then(|| Nested::below(point)).transpose()?;
     let fuse = match bind {
         Some(host_mount) => mount_bind(host_mount, point).map(|()| None)?,
         None => Some(mount_fuse(point, source)?),
@@ -73,7 +128,10 @@ fn make(point: &Path, source: &str, bind: Option<&Path>) -> io::Result<Message> 
     let open = |path| File::open(path).map(OwnedFd::from);
     let mut descriptors = paths.into_iter().map(open).collect::<io::Result<Vec<_>>>()?;
     descriptors.extend(fuse);
-    Ok(Message { tag: tag::MOUNTED, text: device_of(point).unwrap_or_default(), descriptors })
+    let text = device_of(point).unwrap_or_default();
+    Message { tag: tag::MOUNTED, text, descriptors }.send(keeper)?;
+    nested.map(Nested::restore).transpose()?;
+    backing::cover(point, config)
 }
 
 /// Returns true if the mount namespace has needed a user namespace. The ids stay the same in it.

@@ -1,18 +1,19 @@
 //! An ordinary user's FUSE mount, which `fusermount3` makes. It changes nothing about the job's
 //! processes, but needs an empty directory that the user can write.
 
-use std::io::{self, Read};
+use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use bb_hosted::job_mount::is_left_behind;
+use bb_hosted::job_mount::existing::{is_left_behind, mount_on};
 use bb_hosted::job_mount::message::{Message, address};
+use bb_hosted::job_mount::temporary::is_temporary;
 use bb_runtime::mount_table;
 
-use super::{Prepared, open_fuse};
+use super::{Kind, Prepared};
 use crate::mount_point::{MountPoint, device_of};
 
 const HELPER: &str = "fusermount3";
@@ -20,37 +21,89 @@ const HELPER: &str = "fusermount3";
 const ATTEMPTS: u32 = 20;
 const PAUSE: Duration = Duration::from_millis(50);
 
+/// The keeper removes the mount itself. The helper's option `auto_unmount` would uncover the directory
+/// while the job still writes, and some versions leave the mount behind.
 pub struct Visible {
-    /// Processes that find the mount ask here whether it shows their cluster.
-    pub listener: Option<UnixListener>,
-    /// The helper removes the mount when this is closed, also after SIGKILL.
-    _helper: UnixStream,
+    /// The mount point, without symbolic links.
+    path: PathBuf,
+    device: String,
+    /// Processes that find the mount ask here whether it belongs to their job.
+    listener: Option<UnixListener>,
+}
+
+impl Visible {
+    pub const fn take_listener(&mut self) -> Option<UnixListener> {
+        self.listener.take()
+    }
+
+    /// Returns false if a process still has a file or its working directory on the mount. Such a
+    /// process may have dropped the job's variables.
+    pub fn unmount_if_unused(&self) -> bool {
+        if device_of(&self.path).as_ref() != Some(&self.device) {
+            return true;
+        }
+        let output = Command::new(HELPER).args(["-u", "--"]).arg(&self.path).output();
+        !output
+            .is_ok_and(|output| String::from_utf8_lossy(&output.stderr).contains("resource busy"))
+    }
+}
+
+impl Drop for Visible {
+    fn drop(&mut self) {
+        MountPoint::of_job(&self.path, self.device.clone()).unmount();
+        remove_if_temporary(&self.path);
+    }
+}
+
+/// Removing any other mount point would detach the private mount of another job.
+fn remove_if_temporary(path: &Path) {
+    if is_temporary(path) {
+        let _ = std::fs::remove_dir(path);
+    }
 }
 
 pub fn prepare(point: &Path, source: &str) -> Result<Prepared, String> {
-    open_fuse()?;
-    let listener = claim(point).map_err(|_| "another job is using the mount point")?;
-    let table = mount_table::read().unwrap_or_default();
-    let real = point.canonicalize().unwrap_or_else(|_| point.to_owned());
-    match table.iter().rfind(|mount| mount.path == real).filter(|mount| mount.is_of_buffer()) {
-        Some(mount) if is_left_behind(mount) => MountPoint::clean_up(&real)?,
-        Some(_) => return Err("another job is using the mount point".to_owned()),
-        None => {}
-    }
     let unusable = |error| format!("cannot create the mount point: {error}");
     std::fs::create_dir_all(point).map_err(unusable)?;
+    let path = point.canonicalize().map_err(unusable)?;
+    let prepared = mount(&path, source);
+    if prepared.is_err() {
+        remove_if_temporary(&path);
+    }
+    prepared
+}
+
+/// Removes the mounts that killed jobs have left on `point`, and on temporary mount points.
+pub fn remove_dead_mounts(point: &Path) -> Result<(), String> {
+    let real = point.canonicalize().unwrap_or_else(|_| point.to_owned());
+    for mount in mount_table::read().unwrap_or_default() {
+        let is_candidate =
+            mount.is_of_buffer() && (mount.path == real || is_temporary(&mount.path));
+        // The address stays bound meanwhile, so that no other keeper mounts there.
+        let bind = || UnixListener::bind_addr(&address(&mount.path)?);
+        if is_candidate
+            && let Ok(_claim) = bind()
+            && is_left_behind(&mount)
+        {
+            MountPoint::clean_up(&mount.path)?;
+            remove_if_temporary(&mount.path);
+        }
+    }
+    Ok(())
+}
+
+fn mount(path: &Path, source: &str) -> Result<Prepared, String> {
+    let listener = claim(path).map_err(|_| "another job is using the mount point")?;
     // A server or another program may be using the files that the mount would hide.
-    if std::fs::read_dir(point).map_err(unusable)?.next().is_some() {
+    let is_empty = || std::fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none());
+    if mount_on(path).is_some() || !is_empty() {
         return Err("the mount point is not empty".to_owned());
     }
-    let (fuse, helper) = run_helper(point, source).map_err(|error| format!("{HELPER}: {error}"))?;
-    Ok(Prepared {
-        fuse: Some(fuse),
-        device: device_of(point).unwrap_or_default(),
-        namespaces: Vec::new(),
-        has_user_namespace: false,
-        visible: Some(Visible { listener: Some(listener), _helper: helper }),
-    })
+    let fuse = run_helper(path, source).map_err(|error| format!("{HELPER}: {error}"))?;
+    let device = device_of(path).unwrap_or_default();
+    let visible =
+        Visible { path: path.to_owned(), device: device.clone(), listener: Some(listener) };
+    Ok(Prepared { fuse: Some(fuse), device, kind: Kind::Visible(visible) })
 }
 
 #[expect(clippy::disallowed_methods, reason = "the keeper has no runtime yet")]
@@ -65,22 +118,19 @@ fn claim(point: &Path) -> io::Result<UnixListener> {
     UnixListener::bind_addr(&address)
 }
 
-/// Returns the open /dev/fuse, and the socket to the helper.
-fn run_helper(point: &Path, source: &str) -> io::Result<(OwnedFd, UnixStream)> {
+/// Returns the open /dev/fuse.
+fn run_helper(point: &Path, source: &str) -> io::Result<OwnedFd> {
     let (ours, theirs) = UnixStream::pair()?;
-    let options = format!("fsname={source},subtype=bbfs,default_permissions,auto_unmount");
-    let mut helper = Command::new(HELPER)
-        .args(["-o", &options, "--"])
+    let helper = Command::new(HELPER)
+        .args(["-o", &format!("fsname={source},subtype=bbfs,default_permissions"), "--"])
         .arg(point)
         .env("_FUSE_COMMFD", "0")
         .stdin(OwnedFd::from(theirs))
         .stderr(Stdio::piped())
         .spawn()?;
-    if let Some(fuse) = Message::receive(&ours).ok().and_then(|mut reply| reply.descriptors.pop()) {
-        return Ok((fuse, ours));
-    }
-    let mut said = String::new();
-    helper.stderr.take().map(|mut errors| errors.read_to_string(&mut said)).transpose()?;
-    helper.wait()?;
-    Err(io::Error::other(said.trim().trim_start_matches("fusermount3: ").replace('\n', " ")))
+    let fuse = Message::receive(&ours).ok().and_then(|mut reply| reply.descriptors.pop());
+    let errors = helper.wait_with_output()?.stderr;
+    let said = String::from_utf8_lossy(&errors);
+    let why = || said.trim().trim_start_matches("fusermount3: ").replace('\n', " ");
+    fuse.ok_or_else(|| io::Error::other(why()))
 }

@@ -22,10 +22,10 @@ pub fn enter_mount() {
     let config = Config::load(&Overrides::new());
     let settings = config.valid_settings();
     let point = Path::new(&settings.fuse_mount_point);
-    if !settings.auto_mount || cluster_key(&config, point) != wanted {
+    if cluster_key(&config, point) != wanted {
         return;
     }
-    let request = Request { config: &config, point, host_mount: None, warn: &log::error };
+    let request = Request { config: &config, host_mount: None, warn: &log::error };
     // SAFETY: constructors run before the program starts its threads.
     if let Err(message) = unsafe { request.enter_or_warn() } {
         refuse(&message);
@@ -76,9 +76,7 @@ export! {
     }
     fn getgroups(capacity: c_int, groups: *mut libc::gid_t) -> c_int {
         let count: c_int = next!(getgroups(capacity, groups));
-        if let (1.., Ok(len @ 1..)) = (capacity, usize::try_from(count)) {
-            bb_client::restore_groups(std::slice::from_raw_parts_mut(groups, len));
-        }
+        bb_hosted::credentials::restore_groups(count, capacity, groups);
         count
     }
 }

@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 use crate::support::bbd;
 use crate::support::mount::output_of;
-use crate::support::programs::preload_library;
+use crate::support::programs::{preload_library, translator_library};
 
 const USER: u32 = 4242;
 /// Takes the place of `./x`, which cannot build or test inside its own tests. A test of xtask
@@ -34,6 +34,8 @@ fn home_with_programs() -> std::io::Result<TempDir> {
         (PathBuf::from(crate::support::bbadm()), "built/bbadm"),
         (bbd(), "built/bbd"),
         (preload_library(), "built/libbb_preload.so"),
+        (translator_library(), "built/libbb_paths.so"),
+        (crate::support::mount::bbfs(), "built/bbfs"),
     ] {
         let to = home.path().join(name);
         fs::hard_link(&from, &to).or_else(|_| fs::copy(from, to).map(drop))?;

@@ -150,19 +150,25 @@ pub fn preload_library() -> PathBuf {
     artifact(&BUILT, "libbb_preload.so", &["--package", "bb-preload"])
 }
 
+/// The path of the path translator, which is built on first use.
+pub fn translator_library() -> PathBuf {
+    static BUILT: Once = Once::new();
+    artifact(&BUILT, "libbb_paths.so", &["--package", "bb-paths"])
+}
+
 /// The path of the tracer, which is built on first use.
 pub fn tracer_library() -> PathBuf {
     static BUILT: Once = Once::new();
     artifact(&BUILT, "libbb_trace.so", &["--package", "bb-trace"])
 }
 
-/// The command `bbctl run`, before the program's name. The buffer appears at `mount_point`, with or
+/// The command `bbctl run --preload`, before the program's name. The buffer appears at `mount_point`, with or
 /// without a mount as the test has chosen.
 pub fn preloaded(cluster: &LocalCluster, mount_point: &Path) -> Command {
     preload_library();
     let mut command = cluster.client_command("bbctl");
     command
-        .args(["run", "--no-mount", "--timeout", "60", "--mount-point"])
+        .args(["run", "--preload", "--no-mount", "--timeout", "60", "--mount-point"])
         .arg(mount_point)
         .arg("--");
     command.env("LC_ALL", "C").stdin(Stdio::null());

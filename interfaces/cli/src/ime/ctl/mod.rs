@@ -1,7 +1,7 @@
 //! `ime-ctl`. It opens files in a mount, and passes its commands to `bbfs` with an ioctl.
 
 mod arguments;
-mod ioctl;
+pub(crate) mod ioctl;
 mod links;
 mod local;
 mod operations;

@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use crate::support::cluster::single;
 use crate::support::mount::{bbfs, can_mount, output_of};
 use crate::support::munged::munge_variable;
-use crate::support::programs::{hercules_library, library, preload_library};
+use crate::support::programs::{hercules_library, library, preload_library, translator_library};
 use crate::support::{TestCluster, bbd, is_root, not_run};
 
 /// fusermount3 needs a user with a name.
@@ -42,6 +42,7 @@ impl User {
             (bbfs(), "bin/bbfs"),
             (library(), "lib/libbb_client.so.1"),
             (preload_library(), "lib/libbb_preload.so"),
+            (translator_library(), "lib/libbb_paths.so"),
             (hercules_library(), "lib/libimss_shared.so.1"),
             (hercules_library().with_extension("a"), "lib/libimss_static.a"),
         ] {

@@ -48,8 +48,8 @@ pub fn rootless_container(site: &Site) {
         site.prints(
             &format!(
                 "{enter} bash -ec 'ime-cat ime://mine; ime-lsfiles ime:// | grep mine; ./own_file ime://c{id}
-                     bbctl run -- cp -p ime://mine ime://p{id}; bbctl run -- chown {id}:{id} ime://p{id}
-                     bbctl run -- stat -c %u:%g ime://p{id} ime://roots'
+                     bbctl run --preload -- cp -p ime://mine ime://p{id}; bbctl run --preload -- chown {id}:{id} ime://p{id}
+                     bbctl run --preload -- stat -c %u:%g ime://p{id} ime://roots'
                  stat -c %u:%g $SCRATCH/[cp]{id}"
             ),
             &format!(

@@ -50,7 +50,7 @@ git init -q; git add .; git -c user.name=a -c user.email=a@example.org commit -q
 cc -c lib/*.c; ar rcs lib.a *.o; rm *.o; cc main.c lib.a -o main; git gc -q; git fsck
 END
            sh -e ../build $CSCRATCH/w/mounted
-           bbctl run --mount-point $OUTSIDE/absent -- sh -e ../build $OUTSIDE/absent/w/preloaded
+           bbctl run --preload --mount-point $OUTSIDE/absent -- sh -e ../build $OUTSIDE/absent/w/preloaded
            ls -A $SCRATCH/w; $CSCRATCH/w/preloaded/main || echo $?"#,
         "7\n",
     );
@@ -167,7 +167,8 @@ fn self_copies(site: &Site) {
     site.fails("cp $SCRATCH/w/s $CSCRATCH/w/s", 1, "Device or resource busy");
     site.fails("cp -f $SCRATCH/w/s $CSCRATCH/w/s", 1, "Device or resource busy");
     for paths in ["$SCRATCH/w/s $OUTSIDE/absent/w/s", "$OUTSIDE/absent/w/s $SCRATCH/w/s"] {
-        let script = format!("bbctl run --mount-point $OUTSIDE/absent -- cp {paths}");
+        let script =
+            format!("bbctl run --preload --no-mount --mount-point $OUTSIDE/absent -- cp {paths}");
         site.fails(&script, 1, "Device or resource busy");
     }
     for paths in ["$SCRATCH/w/s bb:/w/s", "bb:/w/s $SCRATCH/w/s"] {

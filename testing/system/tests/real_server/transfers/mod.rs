@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use crate::support::cluster::{server, single, spec};
 use crate::support::mount::output_of;
 use crate::support::munged::Munged;
-use crate::support::programs::preload_library;
+use crate::support::programs::{preload_library, translator_library};
 use crate::support::{TestCluster, bbd, not_run};
 
 const USER: u32 = 4242;
@@ -50,9 +50,12 @@ impl Site {
         shell.args(["-ec", layout, "bash"]).arg(prefix.path()).arg(cluster.bfs());
         output_of(shell.current_dir(env!("CARGO_MANIFEST_DIR")));
         let bbctl = PathBuf::from(crate::support::bbctl());
-        for (from, name) in
-            [(bbctl, "bin/bbctl"), (bbd(), "bin/bbd"), (preload_library(), "lib/libbb_preload.so")]
-        {
+        for (from, name) in [
+            (bbctl, "bin/bbctl"),
+            (bbd(), "bin/bbd"),
+            (preload_library(), "lib/libbb_preload.so"),
+            (translator_library(), "lib/libbb_paths.so"),
+        ] {
             let to = prefix.path().join(name);
             fs::hard_link(&from, &to)
                 .or_else(|_| fs::copy(from, to).map(drop))

@@ -12,7 +12,7 @@ prepare() {
 
 has_no_mount() { has_no_mount_process && ! grep -q fuse.bbfs <(grep -F "$1" /proc/self/mountinfo); }
 
-# Describes the mount and the process. Only `env -u` starts a program without the library.
+# Describes the mount and the process.
 export RANK='env -u LD_PRELOAD stat -c %d "$BB_FUSE_MOUNT"; readlink /proc/self/ns/user; id -u; id -G'
 
 # The ranks of a job start at once, and wait for each other.
@@ -81,8 +81,12 @@ without_a_mount() {
             until [ $(ls rank.* | wc -l) = 3 ]; do sleep 0.05; done' 2>>errors &
     done
     wait
-    same "$(wc -l <errors) $(grep -c 'cannot open /dev/fuse.*safetensors' errors)" '1 1'
-    same "$(BB_AUTO_MOUNT=0 bbctl run --mount-point own -- true 2>&1)" ''
+    same "$(wc -l <errors) $(grep -c 'cannot open /dev/fuse.*does not buffer writes' errors)" '1 1'
+    fails 0 'does not buffer writes' env BB_AUTO_MOUNT=0 bbctl run --mount-point own -- true
+    same "$(PMI_RANK=1 bbctl run --no-mount -- true 2>&1)" ''
+    same "$(bbctl run --preload --no-mount --mount-point own -- true 2>&1)" ''
+    killed_writer --mount-point own
+    killed_writer --no-mount
 }
 
 # Two instances use one mount point at the same time.
@@ -104,7 +108,7 @@ bypass() {
     cc -o bypass "$SITE/src/bypass.c"
     bbctl mkdir "bb:/$1"
     [[ $1 == default ]] || bbctl tree write-back "bb:/$1"
-    fails 137 '' bbctl run --mount-point own -- env -C "own/$1" "$PWD/bypass"
+    fails 137 '' bbctl run --preload --mount-point own -- env -C "own/$1" "$PWD/bypass"
     same "$(bbctl cat "bb:/$1/renamed" | tr -cd a | wc -c)" 200000
 }
 
@@ -112,7 +116,7 @@ has_log() { [[ $(bbctl cat bb:/project/log.1 2>/dev/null) == 'step 1' ]]; }
 
 aborted_job() {
     mpicc.mpich -o abort "$SITE/src/abort.c"
-    UCX_TLS=self,sm bbctl run --mount-point /bb-of-user -- \
+    UCX_TLS=self,sm bbctl run --preload --mount-point /bb-of-user -- \
         mpiexec.mpich -launcher fork -hosts 127.0.0.1 -n 2 env -C /bb-of-user/project "$PWD/abort" &
     await has_log
     bbctl mkdir bb:/project/go
@@ -122,7 +126,7 @@ aborted_job() {
     # A busy machine may need longer than the failing rank waits, but not every time.
     for attempt in 1 2 3 4 5; do
         bbctl mkdir "bb:/project/$attempt"
-        UCX_TLS=self,sm bbctl run --mount-point /bb-of-user -- mpiexec.mpich -launcher fork \
+        UCX_TLS=self,sm bbctl run --preload --mount-point /bb-of-user -- mpiexec.mpich -launcher fork \
             -hosts 127.0.0.1 -n 2 env -C "/bb-of-user/project/$attempt" "$PWD/abort" now || true
         [[ $(bbctl cat "bb:/project/$attempt/log.1") != 'step 1' ]] || return 0
     done

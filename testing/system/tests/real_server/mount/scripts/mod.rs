@@ -10,7 +10,7 @@ use bb_testkit::{ClusterSpec, tie_to_parent};
 use crate::support::cluster::{server, single, spec};
 use crate::support::mount::{bbfs, can_mount, output_of};
 use crate::support::munged::munge_variable;
-use crate::support::programs::{library, preload_library};
+use crate::support::programs::{library, preload_library, translator_library};
 use crate::support::{TestCluster, bbadm, bbctl, bbd};
 
 /// Runs `commands` as root, in mount and pid namespaces that end with them. They can use the files of
@@ -26,7 +26,7 @@ pub fn run(directory: &str, servers: usize, commands: &str) {
     fs::set_permissions(site, Permissions::from_mode(0o755)).expect("chmod");
     fs::set_permissions(cluster.bfs(), Permissions::from_mode(0o1777)).expect("chmod");
     install(&site.join("bin"), &[bbctl().into(), bbadm().into(), bbfs(), bbd()]);
-    install(&site.join("lib"), &[preload_library(), library()]);
+    install(&site.join("lib"), &[preload_library(), translator_library(), library()]);
     let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/real_server");
     let own = fs::read_dir(tests.join("mount").join(directory)).expect("the scripts").flatten();
     let shared = ["adhoc/common.sh", "mount/scripts/users.sh"].map(|name| tests.join(name));

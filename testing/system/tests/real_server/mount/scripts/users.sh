@@ -6,7 +6,7 @@
 as_user() {
     local home=$SITE/home/$1
     install -d -o "$1" "$home"
-    HOME=$home setpriv --reuid "$1" --regid "$1" --groups 5000 \
+    HOME=$home setpriv --reuid "$1" --regid "$1" --groups "${GROUP:-5000}" \
         bash -c 'for file in "$SITE"/src/*.sh; do source "$file"; done; cd; "$@"' - "${@:2}"
 }
 alice() { as_user 4242 "$@"; }

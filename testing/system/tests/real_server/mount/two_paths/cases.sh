@@ -24,7 +24,7 @@ in_directory() {
 }
 
 tool() {
-    if [[ $access == mount ]]; then "$@"; else bbctl run --mount-point "$SITE/unmounted" -- "$@"; fi
+    if [[ $access == mount ]]; then "$@"; else bbctl run --preload --mount-point "$SITE/unmounted" -- "$@"; fi
 }
 
 # Leaves `f` with 4 bytes on the backing file system, and with more in the buffer.

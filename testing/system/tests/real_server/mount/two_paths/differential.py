@@ -123,7 +123,7 @@ def use_tool(files, file):
     is_inward = random.random() < 0.5 or "shutil.move" in script
     paths = [BACKING / "run", (UNMOUNTED if is_preloaded else MOUNT) / "run"]
     source, target = paths if is_inward else reversed(paths)
-    prefix = ["bbctl", "run", "--mount-point", UNMOUNTED, "--"] if is_preloaded else []
+    prefix = ["bbctl", "run", "--preload", "--mount-point", UNMOUNTED, "--"] if is_preloaded else []
     variables = {**os.environ, "from": source, "to": target, "file": file.name}
     done = subprocess.run(
         [*prefix, "bash", "-c", script], env=variables, capture_output=True, check=False

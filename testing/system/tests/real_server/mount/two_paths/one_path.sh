@@ -38,7 +38,7 @@ use_one_path() {
     bbctl transfer --wait "$HOME/$1" "bfs:/$1/transferred"
     same "$(cat "$run/copy" "$HOME/$1" "$direct/transferred" | xargs)" 'result more result more result more'
 
-    same "$(bbctl run --mount-point "$B" -- xargs -a "$run/out")" 'result more'
+    same "$(bbctl run --preload --mount-point "$B" -- xargs -a "$run/out")" 'result more'
     python3 - "$SITE/lib/libbb_capi.so" "$run/out" <<'PYTHON'
 import ctypes, os, sys
 library, data = ctypes.CDLL(sys.argv[1]), ctypes.create_string_buffer(99)
@@ -79,6 +79,7 @@ job() {
 }
 
 one_job() {
+    unset BB_AUTO_MOUNT
     show_backing
     set_fuse_mode 600
     alice fails 125 /dev/fuse bbctl run --one-path -- true

@@ -1,4 +1,7 @@
-//! `bbctl run`: starts a program under the preload library.
+//! `bbctl run`: starts a program on a mount of the buffer, or under the preload library.
+
+mod descriptors;
+mod one_path;
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
@@ -7,14 +10,16 @@ use std::path::Path;
 use std::process::{Command, ExitCode};
 
 use bb_client::config::{Config, Overrides, instance};
-use bb_hosted::job_mount::{self, AUTO_MOUNT_VARIABLE, Failure, Request};
-use bb_hosted::preloading;
-use bb_instances::programs::{find, loading_variables};
+use bb_hosted::job_mount::view::View;
+use bb_hosted::job_mount::{AUTO_MOUNT_VARIABLE, Failure, Request};
+use bb_hosted::{mpi, preloading};
+use bb_instances::programs::{find, has_library, library_variables, translator_variables};
 use clap::Args;
 
+use self::descriptors::Inherited;
+use self::one_path::Plan;
 use crate::connection::CommonArgs;
 use crate::error::CommandError;
-use crate::one_path::Plan;
 use crate::{console, report};
 
 /// `run`
@@ -26,16 +31,39 @@ pub struct Run {
     pub mount_point: Option<std::path::PathBuf>,
     /// Show the buffer at the path of the backing file system, in a private mount, so that each file
     /// has one path. This needs root or user namespaces
-    #[arg(long, conflicts_with = "mount_point")]
+    #[arg(long, conflicts_with_all = ["mount_point", "no_mount"])]
     pub one_path: bool,
-    /// Put no mount under the library, if the mount point has none. BB_AUTO_MOUNT=0 does the same
-    #[arg(long, conflicts_with = "one_path")]
-    pub no_mount: bool,
+    #[command(flatten)]
+    access: Access,
     #[command(flatten)]
     plan: Plan,
+    /// The name under which the program starts
+    #[arg(long, hide = true)]
+    arg0: Option<OsString>,
     /// The program and its arguments
     #[arg(required = true, trailing_var_arg = true, value_name = "PROGRAM")]
     pub command: Vec<OsString>,
+}
+
+/// The options that choose between a mount and the preload library.
+#[derive(Args, Debug)]
+pub struct Access {
+    /// Use the preload library, which suits many ranks on a host with a fast link. A process that is
+    /// killed then loses its last second of writes
+    #[arg(long)]
+    pub preload: bool,
+    /// Make no mount for the job. Without one, the program uses the preload library, which buffers
+    /// writes only with --preload. BB_AUTO_MOUNT=0 does the same
+    #[arg(long)]
+    pub no_mount: bool,
+}
+
+impl Access {
+    /// The same options, for another `bbctl run`.
+    pub fn words(&self) -> Vec<&'static str> {
+        let options = [(self.preload, "--preload"), (self.no_mount, "--no-mount")];
+        options.into_iter().filter_map(|(is_given, word)| is_given.then_some(word)).collect()
+    }
 }
 
 /// The exit statuses of env(1).
@@ -49,56 +77,94 @@ pub fn run(arguments: &CommonArgs, run: &Run) -> ExitCode {
     if run.one_path {
         return run_with_plan(arguments, run);
     }
-    if let Err(error) = prepare(arguments, run) {
-        report::error(error);
+    let Ok(has_mount) = prepare(arguments, run).map_err(report::error) else {
         return ExitCode::from(NOT_PREPARED);
-    }
-    let name = program.as_bytes().escape_ascii();
-    let has_mount = std::env::var_os(job_mount::VARIABLE).is_some();
-    let obstacle = find(program).and_then(|path| preloading::obstacle(&path));
-    if let Some(why) = obstacle.filter(|_| !has_mount) {
+    };
+    let obstacle = || preloading::obstacle(&find(program)?);
+    if !has_mount && let Some(why) = obstacle() {
+        let name = program.as_bytes().escape_ascii();
         report::warning(format_args!(
             "'{name}' {why}, so it can reach the buffer only through a mount"
         ));
     }
-    not_started(program, &Command::new(program).args(words).exec())
+    let name = run.arg0.as_ref().unwrap_or(program);
+    not_started(program, &Command::new(program).arg0(name).args(words).exec())
 }
 
-/// Sets the variables that load the library and pass the options to it, and enters the job's mount.
-fn prepare(arguments: &CommonArgs, run: &Run) -> Result<(), CommandError> {
-    let mount_point = run.mount_point.as_deref().or(run.plan.backing_path.as_deref());
-    let mut variables = setting_variables(arguments, mount_point)?;
-    variables.extend(loading_variables()?);
-    variables.push(("ASAN_OPTIONS", sanitizer_options()));
-    variables.extend(run.no_mount.then(|| (AUTO_MOUNT_VARIABLE, "0".into())));
+fn set_variables(variables: impl IntoIterator<Item = (&'static str, OsString)>) {
     for (name, value) in variables {
         // SAFETY: this command has one thread.
         unsafe { std::env::set_var(name, value) };
     }
+}
+
+/// Enters the job's mount, and sets the variables for the program. Returns false if it has no mount.
+fn prepare(arguments: &CommonArgs, run: &Run) -> Result<bool, CommandError> {
+    let mount_point = run.mount_point.as_deref().or(run.plan.backing_path.as_deref());
+    set_variables(setting_variables(arguments, mount_point)?);
+    set_variables([("ASAN_OPTIONS", sanitizer_options())]);
+    set_variables(run.access.no_mount.then(|| (AUTO_MOUNT_VARIABLE, "0".into())));
+    // Descriptors that an outer command's library has opened work only with the library.
+    let wants_library = run.access.preload || has_library();
+    let loading = if wants_library { library_variables() } else { translator_variables() }?;
+    let inherited = Inherited::list();
+    let view = enter_mount(run, wants_library)?;
+    match &view {
+        Some(view) => {
+            inherited.follow(view)?;
+            set_variables(loading);
+        }
+        None if wants_library => set_variables(loading),
+        None => {
+            set_variables(library_variables()?);
+            // Each write then returns when the servers have it, and survives the process.
+            set_variables([("BB_CONSISTENCY", "strict".into())]);
+        }
+    }
+    Ok(view.is_some())
+}
+
+/// Returns `None` if the program must do without a mount.
+fn enter_mount(run: &Run, wants_library: bool) -> Result<Option<View>, CommandError> {
     let config = Config::load(&Overrides::new());
-    let settings = config.valid_settings();
     let request = Request {
         config: &config,
-        point: Path::new(&settings.fuse_mount_point),
         host_mount: run.plan.host_mount.as_deref(),
         warn: &|text| report::warning(text),
     };
     let failed = |message| CommandError::new(libc::EPERM, message);
-    if run.plan.backing_path.is_some() {
-        // SAFETY: as above.
-        return unsafe { request.enter() }.map_err(|failure| match failure {
-            Failure::Foreign(message) => failed(message),
-            Failure::Unavailable { why, .. } => failed(format!(
-                "cannot mount the buffer over the backing file system ({why}); ask an administrator \
-                 for one path on the node or in Slurm"
-            )),
-        });
-    }
-    if !settings.auto_mount || request.point.parent().is_none() {
-        return Ok(());
+    let is_one_path = run.plan.backing_path.is_some();
+    if wants_library && !is_one_path {
+        // The library needs no mount for `ime:` paths.
+        if config.valid_settings().fuse_mount_point.is_empty() {
+            return Ok(None);
+        }
+        // SAFETY: this command has one thread.
+        return unsafe { request.enter_or_warn() }.map_err(failed);
     }
     // SAFETY: as above.
-    unsafe { request.enter_or_warn() }.map_err(failed)
+    let (why, is_first) = match unsafe { request.enter() } {
+        Ok(view) => return Ok(Some(view)),
+        Err(Failure::Refused(message)) => return Err(failed(message)),
+        Err(Failure::Unavailable { why, is_first }) => (why, is_first),
+        Err(Failure::Declined) => {
+            ("--no-mount or BB_AUTO_MOUNT=0".to_owned(), mpi::is_first_task())
+        }
+    };
+    if is_one_path {
+        return Err(failed(format!(
+            "cannot mount the buffer over the backing file system ({why}); ask an administrator \
+             for one path on the node or in Slurm"
+        )));
+    }
+    if is_first {
+        report::warning(format_args!(
+            "the job has no mount ({why}), so it uses the preload library and does not buffer \
+             writes; --preload buffers them. Tools that bypass the C library, such as safetensors, \
+             will not find its files"
+        ));
+    }
+    Ok(None)
 }
 
 /// Asks the cluster which mounts one path needs, and runs this command again to make them.
@@ -112,7 +178,7 @@ fn run_with_plan(arguments: &CommonArgs, run: &Run) -> ExitCode {
         let mut again = Command::new(std::env::current_exe()?);
         again.envs(setting_variables(arguments, None)?).arg0("bbctl").arg("run");
         plan.pass_to(&mut again);
-        again.arg("--").args(&run.command);
+        again.args(run.access.words()).arg("--").args(&run.command);
         Err::<(), _>(CommandError::from(again.exec()))
     };
     if let Some(Err(error)) = plan.map(prepare) {
