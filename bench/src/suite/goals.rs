@@ -6,7 +6,9 @@ use super::peers::MOOSE;
 use super::sample::Sample;
 use super::shares::Machine;
 use super::statistic::{Samples, Spread, spread};
-use super::systems::{DIRECT, DIRECT_MOUNT, EXT4, GLUSTER, MOUNT, PRELOAD, REFERENCE, SLOW, THREE};
+use super::systems::{
+    DIRECT, DIRECT_MOUNT, EXT4, GLUSTER, JOB, MOUNT, PRELOAD, REFERENCE, SLOW, THREE,
+};
 use super::workloads;
 use crate::process::Counters;
 
@@ -359,6 +361,32 @@ pub fn goals(machine: &Machine<'_>) -> Vec<Goal> {
             least(0.8),
             rates_of(MOUNT, "seq-read-mmap", "seq-read", MOUNT),
         ),
+        goal(
+            "9j",
+            "sequential writes: job / preload",
+            least(0.8),
+            against("seq-write", JOB, PRELOAD),
+        ),
+        goal(
+            "9k",
+            "shared writes: job / preload",
+            least(0.8),
+            against("shared-write", JOB, PRELOAD),
+        ),
+        goal(
+            "9l",
+            "small creates: job / preload",
+            least(0.8),
+            against("small-create", JOB, PRELOAD),
+        ),
+        goal(
+            "9m",
+            "sequential reads: job / preload",
+            least(0.7),
+            against("seq-read", JOB, PRELOAD),
+        ),
+        goal("9n", "shared reads: job / preload", least(0.7), against("shared-read", JOB, PRELOAD)),
+        goal("9o", "small reads: job / preload", least(0.7), against("small-read", JOB, PRELOAD)),
         goal(
             "9ed",
             "as 9e, without the page cache",

@@ -23,6 +23,8 @@ const READY_SECONDS: u64 = 60;
 pub struct Loader {
     folder: PathBuf,
     environment: Vec<(&'static str, PathBuf)>,
+    /// The words before the program's name.
+    launcher: Vec<String>,
     /// The user's client settings apply, because they lead to an existing cluster.
     pub keeps_user_settings: bool,
     /// The processes run with this user and group id.
@@ -76,6 +78,7 @@ impl Loader {
         Ok(Self {
             folder: folder.to_path_buf(),
             environment: Vec::new(),
+            launcher: Vec::new(),
             keeps_user_settings: false,
             user: None,
         })
@@ -88,6 +91,19 @@ impl Loader {
         Self {
             folder: self.folder.clone(),
             environment,
+            launcher: Vec::new(),
+            keeps_user_settings: false,
+            user: self.user,
+        }
+    }
+
+    /// Returns the same program under `bbctl run`, which mounts the buffer on `mount_point`.
+    #[must_use]
+    pub fn in_job(&self, bbctl: &Path, mount_point: PathBuf) -> Self {
+        Self {
+            folder: self.folder.clone(),
+            environment: vec![("BB_FUSE_MOUNT", mount_point)],
+            launcher: vec![bbctl.display().to_string(), "run".to_owned(), "--".to_owned()],
             keeps_user_settings: false,
             user: self.user,
         }
@@ -129,7 +145,7 @@ impl Loader {
         configuration: Option<&Path>,
     ) -> Command {
         let program = self.folder.join("load").display().to_string();
-        let line = [tool, &[program], arguments].concat();
+        let line = [tool, &self.launcher, &[program], arguments].concat();
         let mut command = Command::new(&line[0]);
         command.args(&line[1..]).env("LD_LIBRARY_PATH", &self.folder);
         if !self.keeps_user_settings {

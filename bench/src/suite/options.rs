@@ -33,7 +33,7 @@ pub struct Options {
     pub only: Vec<String>,
     /// Measure only these systems: direct, floor-2+1 (the reference data path), ext4, burstbay-1+0,
     /// burstbay-2+1, burstbay-4+2, mount-2+1, preload-2+1, gluster-2+1, cephfs-2+1, moosefs,
-    /// mount-direct, burstbay-plain, mount-plain, three-2+1, slow-2+1, slow-log-2+1
+    /// job-2+1, mount-direct, burstbay-plain, mount-plain, three-2+1, slow-2+1, slow-log-2+1
     #[arg(long, value_name = "SYSTEM", num_args = 1.., value_delimiter = ',')]
     pub systems: Vec<String>,
     /// Number of rounds [default: 5; quick: 2; smoke: 1]
@@ -266,6 +266,9 @@ impl Options {
         }
         if !self.systems.is_empty() {
             return self.systems.iter().any(|name| name == system);
+        }
+        if system == super::systems::JOB {
+            return false;
         }
         if [CEPH, MOOSE, super::systems::DIRECT_MOUNT].contains(&system) {
             return self.metadata || !(self.smoke || self.quick);

@@ -23,7 +23,7 @@ const HEAD: usize = 34;
 const TOP: usize = 66;
 
 const STYLE: &str = "text{font:12px sans-serif;fill:#24292f}.t{font-weight:bold}.s{fill:#57606a;font-size:11px}\
-.direct,.floor{fill:#8c959f}.ext4{fill:#bf8700}.gluster,.cephfs,.moosefs{fill:#cf222e}.burstbay{fill:#0969da}.three,.slow{fill:#8250df}.mount,.preload,.timeout,.cached,.write{fill:#54aeff}\
+.direct,.floor{fill:#8c959f}.ext4{fill:#bf8700}.gluster,.cephfs,.moosefs{fill:#cf222e}.burstbay{fill:#0969da}.three,.slow{fill:#8250df}.mount,.job,.preload,.timeout,.cached,.write{fill:#54aeff}\
 .l{stroke:#1a7f37;stroke-width:2}.w{stroke:#57606a;stroke-width:1}\
 @media(prefers-color-scheme:dark){text{fill:#e6edf3}.s{fill:#9198a1}.burstbay{fill:#4493f8}\
 .gluster,.cephfs,.moosefs{fill:#f85149}.ext4{fill:#d29922}.l{stroke:#3fb950}.w{stroke:#9198a1}}";

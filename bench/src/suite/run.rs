@@ -118,6 +118,7 @@ pub fn run(options: &Options) -> Result<(), String> {
     let posix = Posix { options, workdir: &workdir, programs: &programs, size };
     posix.add_mount(&mut started)?;
     posix.add_preload(&mut started, &loader, &library)?;
+    posix.add_job(&mut started, &loader)?;
     started.all.extend(peers.all);
     started.missing.extend(peers.missing);
     let mut runner = Runner::new(options, size, workdir.device, &loader, started, reference);

@@ -7,7 +7,7 @@ use super::existing::Existing;
 use super::gluster::Gluster;
 use super::load::Loader;
 use super::peers::Peer;
-use super::systems::{DIRECT_MOUNT, MOUNT, PLAIN_MOUNT, PRELOAD, SLOW_SYSTEMS};
+use super::systems::{DIRECT_MOUNT, JOB, MOUNT, PLAIN_MOUNT, PRELOAD, SLOW_SYSTEMS};
 use super::workloads::{Benchmark, Scope};
 
 /// The type of a system.
@@ -59,7 +59,7 @@ impl System {
 
     /// Returns whether this is Burstbay through the mount or the preload library.
     pub fn is_burstbay_by_posix(&self) -> bool {
-        [MOUNT, PLAIN_MOUNT, DIRECT_MOUNT, PRELOAD].contains(&self.name.as_str())
+        [MOUNT, PLAIN_MOUNT, DIRECT_MOUNT, PRELOAD, JOB].contains(&self.name.as_str())
     }
 
     /// Returns whether the load generator calls the C API instead of POSIX functions.

@@ -37,6 +37,8 @@ pub const PLAIN: &str = "burstbay-plain";
 pub const PLAIN_MOUNT: &str = "mount-plain";
 /// A cluster like `burstbay-2+1`, through the preload library.
 pub const PRELOAD: &str = "preload-2+1";
+/// A cluster like `burstbay-2+1`, through the mount that `bbctl run` makes for each benchmark.
+pub const JOB: &str = "job-2+1";
 /// The reference data path.
 pub const REFERENCE: &str = "floor-2+1";
 /// The disk itself, with O_DIRECT.
@@ -106,7 +108,7 @@ fn disk_bytes(options: &Options, size: u64) -> u64 {
             sum += shape(options, servers, geometry, size).disk_bytes();
         }
     }
-    for name in [MOUNT, PLAIN_MOUNT, DIRECT_MOUNT, PRELOAD] {
+    for name in [MOUNT, PLAIN_MOUNT, DIRECT_MOUNT, PRELOAD, JOB] {
         sum += u64::from(options.wants(name)) * posix_shape(options, size).disk_bytes();
     }
     for (name, halves) in
@@ -262,6 +264,19 @@ impl Posix<'_> {
                 systems.all.push(Self::system(PRELOAD, cluster, Some(loader)));
             }
             Err(error) => systems.add_missing(PRELOAD, format!("{}: {error}", library.display())),
+        }
+        Ok(())
+    }
+
+    /// Adds [`JOB`] if it is selected.
+    ///
+    /// # Errors
+    /// Fails if the cluster does not start.
+    pub fn add_job(&self, systems: &mut Systems, loader: &Loader) -> Result<(), String> {
+        if self.options.wants(JOB) {
+            let cluster = self.cluster(JOB)?;
+            let loader = loader.in_job(&self.programs.join("bbctl"), cluster.mount_point());
+            systems.all.push(Self::system(JOB, cluster, Some(loader)));
         }
         Ok(())
     }
