@@ -37,3 +37,22 @@ fn real_mount_lists_in_batches_and_evicts_inodes() {
     }
     assert_eq!(fs::read_dir(&directory).expect("lists").count() as u64, FILES - FILES / 10);
 }
+
+/// The kernel detaches the mounts on a directory whose name `bbfs` invalidates.
+#[test]
+fn real_eviction_keeps_a_mount_on_a_directory() {
+    if !can_mount() {
+        return;
+    }
+    let cluster = one_server();
+    for directory in ["image/data", "many"] {
+        fs::create_dir_all(cluster.bfs().join(directory)).expect("mkdir");
+    }
+    for number in 0..300 {
+        fs::write(cluster.bfs().join(format!("many/{number}")), "").expect("writes");
+    }
+    let mount = TestMount::new(&cluster, &["-o", "inodes=100"]);
+    output_of(&mut mount.shell("mount -t tmpfs tmpfs image/data; stat many/*"));
+    clock::wait("the eviction", 30, || Ok(counter(&mount, "inodes") <= 100)).expect("few inodes");
+    output_of(&mut mount.shell("umount image/data"));
+}
