@@ -93,7 +93,8 @@ pub fn add_layers(fd: c_int) -> c_int {
     fd
 }
 
-/// Opens a file of the file system, and returns its descriptor.
+/// Opens a file of the file system, and returns its descriptor. That is a placeholder, except for a
+/// FIFO or a device, which the kernel's mount opens.
 pub fn open_target(
     system: &dyn FileSystem,
     target: &Target,
@@ -101,8 +102,9 @@ pub fn open_target(
     mode: mode_t,
 ) -> Result<c_int> {
     self_copy::check_target(system, target, flags)?;
+    let is_directory = flags & libc::O_TMPFILE == libc::O_DIRECTORY;
     let opened = match system.open(target, flags, mode & 0o7777) {
-        Err(Errno(libc::EOPNOTSUPP)) if system.is_mounted() => {
+        Err(Errno(libc::EOPNOTSUPP)) if !is_directory && system.is_mounted() => {
             let path = sys::c_string(process::absolute(&target.path))?;
             return sys::open(&path, flags, mode).map(sys::Fd::release);
         }

@@ -100,7 +100,10 @@ fn open_stream(
 fn attach(fd: c_int, flags: c_int) -> *mut FILE {
     // SAFETY: the descriptor has no other owner.
     unsafe {
-        let stream = streams::create(fd, flags);
+        let stream = match table::is_placeholder(fd) {
+            true => streams::create(fd, flags),
+            false => next!(fdopen(fd, plain_mode(flags).as_ptr())),
+        };
         if stream.is_null() {
             let errno = errno();
             descriptors::close(fd);

@@ -60,6 +60,19 @@ fn real_preloaded_calls_behave_as_those_of_the_kernel() {
     }
 }
 
+#[test]
+fn real_preloaded_streams_open_a_fifo_on_the_mount() {
+    if !can_mount() {
+        return;
+    }
+    let cluster = TestCluster::started(single(64));
+    let mount = TestMount::new(&cluster, &[]);
+    let binary = compile_posix("cc", "fifo", &[], cluster.directory());
+    assert_eq!(output_of(Command::new(&binary).arg(cluster.path("plain"))), "done\n");
+    let mut command = preloaded(&cluster, mount.path());
+    assert_eq!(output_of(command.arg(&binary).arg(mount.join("d"))), "done\n");
+}
+
 const REDIRECTIONS: &str = r#"
     echo one >f; echo two >>f; { echo three; /bin/echo four; echo five; } >g 2>&1
     exec 3<g; read -r first <&3; test "$first $(head -n 1 <&3)" = "three four"; read -r last <&3
