@@ -36,13 +36,7 @@ impl Client {
             let size = file.size_hint();
             Ok((state.insert_file(file), size))
         })?;
-        Ok(File {
-            shared: self.shared.clone(),
-            id,
-            size_at_open,
-            has_counterpart: false,
-            closed: AtomicBool::new(false),
-        })
+        Ok(File { shared: self.shared.clone(), id, size_at_open, closed: AtomicBool::new(false) })
     }
 }
 

@@ -70,7 +70,6 @@ pub struct File {
     shared: Arc<Handle>,
     id: u64,
     size_at_open: u64,
-    has_counterpart: bool,
     closed: AtomicBool,
 }
 
@@ -175,10 +174,7 @@ impl Client {
             Ok((file.size_hint(), inspect(&file), state.insert_file(file)))
         })?;
         let closed = AtomicBool::new(false);
-        Ok((
-            File { shared: self.shared.clone(), id, size_at_open, has_counterpart: false, closed },
-            found,
-        ))
+        Ok((File { shared: self.shared.clone(), id, size_at_open, closed }, found))
     }
 
     /// See the async [`crate::Client::stat`].
@@ -495,12 +491,6 @@ impl File {
     /// Size that the file had when it was opened.
     pub const fn size_at_open(&self) -> u64 {
         self.size_at_open
-    }
-
-    /// See the async [`crate::File::has_counterpart`]. Only [`Client::open_at`] sets it.
-    #[doc(hidden)]
-    pub const fn has_counterpart(&self) -> bool {
-        self.has_counterpart
     }
 
     /// The size as this client sees it, without a request to the server.

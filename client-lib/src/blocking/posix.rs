@@ -72,16 +72,16 @@ impl Client {
     /// [`crate::Error`].
     pub fn open_at(&self, place: Place<'_>, flags: i32, mode: u32) -> Result<(File, Entry)> {
         let credentials = self.credentials.clone();
-        let (has_counterpart, id, entry) = self.shared.shared.call(move |state| async move {
+        let (id, entry) = self.shared.shared.call(move |state| async move {
             let client = match credentials {
                 Some(credentials) => state.client.acting_as((*credentials).clone()),
                 None => state.client.clone(),
             };
             let (file, entry) = client.open_at(place, flags, mode).await?;
-            Ok((file.has_counterpart(), state.insert_file(file), entry))
+            Ok((state.insert_file(file), entry))
         })?;
         let (size_at_open, closed) = (entry.attributes.size, AtomicBool::new(false));
-        Ok((File { shared: self.shared.clone(), id, size_at_open, has_counterpart, closed }, entry))
+        Ok((File { shared: self.shared.clone(), id, size_at_open, closed }, entry))
     }
 }
 

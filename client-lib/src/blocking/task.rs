@@ -96,13 +96,7 @@ impl Scope {
     /// The blocking form of a file, which can leave the job.
     pub fn keep(&self, file: crate::File) -> File {
         let (size_at_open, closed) = (file.size_hint(), AtomicBool::new(false));
-        File {
-            shared: self.handle.clone(),
-            id: self.state.insert_file(file),
-            size_at_open,
-            has_counterpart: false,
-            closed,
-        }
+        File { shared: self.handle.clone(), id: self.state.insert_file(file), size_at_open, closed }
     }
 
     /// See [`File::close_shared`].

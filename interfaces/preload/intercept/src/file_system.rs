@@ -194,8 +194,6 @@ pub trait FileSystem: Send + Sync {
 
     /// True if the file system itself uses `fd`. The program is not allowed to close it.
     fn owns_descriptor(&self, fd: c_int) -> bool;
-    /// True if `program` would load this library too, when it is started with `environment`.
-    fn is_inherited_by(&self, program: &CStr, environment: &[&CStr]) -> bool;
     /// Called before another process starts, which may change files.
     fn drop_caches(&self);
     /// Called in a forked child, before any other method. Another thread of the parent may have

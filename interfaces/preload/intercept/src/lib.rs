@@ -13,7 +13,6 @@ mod calls;
 mod description;
 mod file_system;
 mod grace;
-mod handover;
 mod heap;
 mod kernel_file;
 mod last_thread;

@@ -1,9 +1,7 @@
 //! The buffer as a file system: the calls on names.
 
-use std::ffi::{CStr, CString, OsStr};
+use std::ffi::{CStr, CString};
 use std::ops::Range;
-use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -11,7 +9,7 @@ use bb_client::blocking::Client;
 use bb_client::{AttributeChanges, DirectoryReader, Place, SetTime};
 use bb_hosted::paths::{self, MountPoints};
 use bb_hosted::status::as_statvfs;
-use bb_hosted::{credentials, learned_mount, log, preloading};
+use bb_hosted::{credentials, learned_mount, log};
 use bb_intercept::{
     Changes, DirectoryEntry, Ending, Errno, File, FileId, FileSystem, Listing, NewTime, Opened,
     Result, Target,
@@ -218,14 +216,10 @@ impl FileSystem for Buffer {
             &entry.handle,
             Some(&file.identity().map_err(errno)?),
         );
-        let has_reader = file.has_counterpart() && flags & libc::O_ACCMODE != libc::O_RDONLY;
         let open = Some(Open::new(file, connection(self.mount)?));
         let (path, inode) = ([self.root(), &target.path].concat(), entry.attributes.inode);
         let file = BufferFile::new(self.mount, token.clone(), flags, path, inode, open);
         file.count_if_strict();
-        if has_reader && self.mount.number == 0 && mapped::is_open_on_mount(self.root(), inode) {
-            file.share_with_mount();
-        }
         if is_temporary {
             self.note_unlink()?;
         }
@@ -420,15 +414,6 @@ impl FileSystem for Buffer {
     fn owns_descriptor(&self, fd: c_int) -> bool {
         // A forked child has its parent's mapped files before it connects.
         (connection::is_in_use() || !mapped::is_empty()) && bb_client::private_fd::is_private(fd)
-    }
-
-    fn is_inherited_by(&self, program: &CStr, environment: &[&CStr]) -> bool {
-        let loads_library = |variable: &&CStr| {
-            let list = variable.to_bytes().strip_prefix(b"LD_PRELOAD=").unwrap_or_default();
-            preloading::entries(list).any(preloading::is_library)
-        };
-        let program = Path::new(OsStr::from_bytes(program.to_bytes()));
-        environment.iter().any(loads_library) && preloading::obstacle(program).is_none()
     }
 
     fn drop_caches(&self) {

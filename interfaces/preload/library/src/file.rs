@@ -227,12 +227,6 @@ impl BufferFile {
         Ok(None)
     }
 
-    /// Lets the process's own descriptors on the mount see the writes to this file at once.
-    pub fn share_with_mount(&self) {
-        // Without the permission to read the file, they lag as those of other hosts do.
-        let _ = self.use_mount();
-    }
-
     /// Sends the process's I/O in this file through the mount from now on.
     fn use_mount(&self) -> Result<&mapped::User> {
         let file = match mapped::join(self.inode) {

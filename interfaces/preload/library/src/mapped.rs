@@ -4,11 +4,9 @@
 //! in it therefore goes through the mount, until it is neither mapped nor open.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::{CString, OsStr};
+use std::ffi::CString;
 use std::ops::{Deref, Range};
 use std::os::fd::{FromRawFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
 use std::sync::atomic::{AtomicU64, AtomicUsize};
@@ -173,15 +171,6 @@ fn shared_mappings() -> Result<BTreeMap<u64, Range<usize>>> {
 
 pub fn is_mapped(inode: u64) -> Result<bool> {
     Ok(shared_mappings()?.contains_key(&inode))
-}
-
-/// Whether the process has opened a file on the mount at `root` without the library.
-pub fn is_open_on_mount(root: &[u8], inode: u64) -> bool {
-    let descriptors = std::fs::read_dir("/proc/thread-self/fd").into_iter().flatten().flatten();
-    descriptors.map(|entry| entry.path()).any(|link| {
-        std::fs::read_link(&link).is_ok_and(|path| path.starts_with(OsStr::from_bytes(root)))
-            && std::fs::metadata(&link).is_ok_and(|file| file.ino() == inode)
-    })
 }
 
 /// Shows a truncate through the client in the file's mappings.

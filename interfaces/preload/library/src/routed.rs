@@ -177,7 +177,6 @@ impl FileSystem for Routed {
 
     shared! {
         fn owns_descriptor(fd: c_int) -> bool;
-        fn is_inherited_by(program: &CStr, environment: &[&CStr]) -> bool;
         fn drop_caches() -> ();
         fn reset_after_fork() -> ();
         fn note_unmap(addresses: Range<usize>) -> ();

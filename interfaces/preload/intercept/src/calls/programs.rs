@@ -1,12 +1,10 @@
 //! Starting and ending programs. Buffered writes are sent first.
 
-use std::ffi::CStr;
-
 use libc::{c_int, pid_t};
 
-use crate::boundary::{Text, inside};
+use crate::boundary::Text;
 use crate::file_system::Ending;
-use crate::{handover, loading, process, table};
+use crate::{loading, process};
 
 unsafe extern "C" {
     static mut environ: *const Text<'static>;
@@ -24,9 +22,6 @@ export! {
             return -1;
         }
         process::end_for_exec();
-        if table::descriptors().next().is_some() && process::is_usable() {
-            let _ = inside(|| handover::prepare(program.get()?, &strings(environment)));
-        }
         next!(execve(program, arguments, environment))
     }
     fn execv(program: Text<'_>, arguments: *const Text<'_>) -> c_int {
@@ -41,14 +36,6 @@ export! {
     fn _exit | _Exit(status: c_int) -> () {
         let (): () = next!(_exit(process::exit_status(status)));
     }
-}
-
-/// # Safety
-/// `list` is null, or ends with a null element.
-unsafe fn strings<'a>(list: *const Text<'a>) -> Vec<&'a CStr> {
-    // SAFETY: the caller's guarantee.
-    let element = |index| unsafe { list.add(index).read() }.get().ok();
-    if list.is_null() { Vec::new() } else { (0..).map_while(element).collect() }
 }
 
 fn before_exec(program: usize) {

@@ -18,10 +18,11 @@ pub fn shell(cluster: &TestCluster, script: &str) -> Command {
     command
 }
 
-/// A static program, one without the library in its environment, and one that is in the buffer.
+/// A static program, one without the library in its environment, and one that is in the buffer. A write
+/// without the library to one of its descriptors fails.
 const ON_THE_MOUNT: &str = r"
-    /sbin/ldconfig --version >static; head -n 1 static | cut -d ' ' -f 1
-    { LD_PRELOAD= /bin/echo appended; true; } >>log; cat log
+    /sbin/ldconfig --version | cat >static; head -n 1 static | cut -d ' ' -f 1
+    { LD_PRELOAD= /bin/echo appended 2>&1 >>log || true; } | grep -o 'not permitted'; cat log
     cp /bin/echo copied; ./copied started
 ";
 
@@ -56,7 +57,7 @@ fn real_preloaded_calls_behave_as_those_of_the_kernel() {
         check(under(mount.path(), &binary), &mount.join("c"), "mounted");
         let mut shell = under(mount.path(), Path::new("bash"));
         shell.args(["-euc", ON_THE_MOUNT]).current_dir(mount.path());
-        assert_eq!(output_of(&mut shell), "ldconfig\nappended\nstarted\n");
+        assert_eq!(output_of(&mut shell), "ldconfig\nnot permitted\nstarted\n");
     }
 }
 
