@@ -216,14 +216,15 @@ impl Exchange {
     }
 
     /// Fails the refused read-only calls, if a stopped writer has kept the client waiting too long.
-    pub fn give_up(&self, reply: &ClaimReply, holder: &Holder, waited: Duration) {
+    pub fn give_up(&self, reply: &ClaimReply, holder: &Holder, inode: &Inode, waited: Duration) {
         let Some(writer) = reply.stopped_writer.as_ref().filter(|_| waited >= READER_PATIENCE)
         else {
             return;
         };
         let detail = format!(
-            "cannot read the file: {writer} has buffered data of it, and is stopped or \
-             unreachable; continue or end it"
+            "cannot read '{}': {writer} has buffered data of it, and is stopped or \
+             unreachable; continue or end it",
+            inode.name()
         );
         // The writer may have continued just before the call.
         let has_asked_again = |want: &Want| holder.rt.now().since(want.began_at) >= REPEAT_INTERVAL;

@@ -103,7 +103,7 @@ impl Inner {
             Some(Ok(reply)) => {
                 if step.apply(&reply, holder, inode, sent_at.get()) {
                     self.holders.note_refusal(self.rt().now());
-                    step.give_up(&reply, holder, self.holders.witness.get().waited());
+                    step.give_up(&reply, holder, inode, self.holders.witness.get().waited());
                 }
                 // The watch may be waiting for a stamp.
                 holder.changed.notify_all();

@@ -446,6 +446,14 @@ impl Inode {
         label
     }
 
+    /// The path or the label, for a message.
+    pub fn name(&self) -> String {
+        match &self.label() {
+            Some(label) if self.path.borrow().is_empty() => label.escape_ascii().to_string(),
+            _ => self.path.borrow().escape_ascii().to_string(),
+        }
+    }
+
     /// True if a request for the file may still take a capability of `session`.
     pub fn uses_session(&self, session: SessionId) -> bool {
         self.write_capability.get().session == session
@@ -469,10 +477,7 @@ impl Inode {
         if self.error.borrow().is_some() {
             return;
         }
-        let path = match &self.label() {
-            Some(label) if self.path.borrow().is_empty() => label.escape_ascii().to_string(),
-            _ => self.path.borrow().escape_ascii().to_string(),
-        };
+        let path = self.name();
         tracing::warn!(fid = %self.fid, %path, %error, "write-back failed; write, fsync and close will fail");
         let error = Rc::new(error);
         for open in self.opens.borrow().iter() {

@@ -163,13 +163,17 @@ impl FileService {
         stopped
     }
 
-    /// Asks the primary of a holder's session about its client.
-    async fn inquire(self: Rc<Self>, fid: Fid, id: HolderId, session: SessionId) {
+    /// Asks the primary of a session about its client. Without a reply, the client is unknown, because
+    /// readers must not wait for ever.
+    pub(super) async fn client_of(&self, session: SessionId) -> SessionClient {
         let partition = partition_of_session(session, self.ctx.shared.map().partition_count());
         let request = SessionRenew { session: session.0, ..SessionRenew::default() };
-        // Without a reply, the readers must not wait for ever.
-        let reply =
-            self.ctx.call(Kind::SessionClient, partition, &request).await.unwrap_or_default();
+        self.ctx.call(Kind::SessionClient, partition, &request).await.unwrap_or_default()
+    }
+
+    /// Records the client of a holder.
+    async fn inquire(self: Rc<Self>, fid: Fid, id: HolderId, session: SessionId) {
+        let reply = self.client_of(session).await;
         if let Some(holder) = self.claims.borrow_mut().holder(fid, id) {
             holder.client = Some(reply);
         }

@@ -22,6 +22,8 @@ const WAIT_MAX: Duration = Duration::from_secs(5);
 const READER_WAIT_MAX: Duration = Duration::from_secs(2);
 /// A running holder renews its claims twice within this time.
 const RENEWAL_GAP_MAX: Duration = Duration::from_millis(1_750);
+/// The longest time by which the search for a writer's process delays the log of its break.
+const INQUIRY_WAIT_MAX: Duration = Duration::from_secs(1);
 const POLL_MIN: Duration = Duration::from_millis(1);
 const POLL_MAX: Duration = Duration::from_millis(100);
 
@@ -220,13 +222,8 @@ impl FileService {
         fid: Fid,
         did: &Effects,
     ) {
-        if !did.broken.is_empty() {
-            tracing::warn!(
-                %fid,
-                writers = did.broken.len(),
-                "broke the claims of writers that do not respond; any data that they still \
-                 buffer is lost"
-            );
+        for (session, peer) in &did.broken_clients {
+            self.ctx.rt.spawn(self.clone().log_break(fid, *session, peer.clone()));
         }
         if !did.needs_fence || !self.claims.borrow_mut().fencing.insert(fid) {
             return;
@@ -240,6 +237,19 @@ impl FileService {
             }
             this.claims.borrow_mut().fencing.remove(&fid);
         });
+    }
+
+    /// Only the primary of the writer's session knows its process, and only while it is connected.
+    async fn log_break(self: Rc<Self>, fid: Fid, session: SessionId, peer: Option<String>) {
+        let client = self.ctx.rt.timeout(INQUIRY_WAIT_MAX, self.client_of(session)).await;
+        let described = client.ok().and_then(|client| client.description).or(peer);
+        let writer = described.unwrap_or_else(|| "unknown".to_owned());
+        tracing::warn!(
+            %fid,
+            %writer,
+            "broke the claims of a writer that does not respond; any data that it still buffers \
+             is lost"
+        );
     }
 
     /// Moves the file and its regions to a new truncate epoch. A holder whose term has ended must

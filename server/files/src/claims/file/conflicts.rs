@@ -7,6 +7,7 @@ use std::time::Duration;
 use bb_mutants::Mutant;
 use bb_proto::meta::ClaimMode;
 use bb_runtime::Instant;
+use bb_transport::Peer;
 
 use super::{Effects, FileClaims, GRACE, Need, TERM_END, overlap};
 use crate::claims::HolderId;
@@ -52,9 +53,13 @@ impl FileClaims {
             } else if seen_at + TERM_END <= self.fenced_at || Mutant::BreakWithoutFence.is_active()
             {
                 // Within its term, the holder would have adopted the fence's epoch without asking.
+                if id != HolderId::UNKNOWN {
+                    effects.broken.push(id);
+                    let peer = holder.peer.as_ref().map(Peer::describe);
+                    effects.broken_clients.push((holder.session, peer));
+                }
                 self.remove_holder(id);
                 blockers.remove(&id);
-                effects.broken.extend((id != HolderId::UNKNOWN).then_some(id));
             } else {
                 effects.needs_fence = true;
             }

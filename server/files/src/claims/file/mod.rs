@@ -69,6 +69,8 @@ pub(super) struct Effects {
     pub needs_fence: bool,
     /// The holders whose claims were broken.
     pub broken: Vec<HolderId>,
+    /// The session of each of them, and its peer if it has one.
+    pub broken_clients: Vec<(SessionId, Option<String>)>,
     /// The writers that are in a reader's way, and have missed their term.
     pub silent: BTreeSet<HolderId>,
 }
