@@ -31,6 +31,7 @@ impl Client {
         fn is_in_tree(place: Place<'_>) -> bool;
         fn backing_in_tree(place: Place<'_>) -> Option<Attributes>;
         fn directory_fate(directory: &crate::Handle, path: Option<&[u8]>) -> crate::DirectoryFate;
+        fn path_of_directory(directory: &crate::Handle) -> Option<Vec<u8>>;
         fn lookup_names(directory: Place<'_>, names: &[Vec<u8>]) -> Vec<Option<Entry>>;
         fn read_directory(directory: Place<'_>, cursor: &mut DirectoryCursor) -> Vec<DirEntry>;
         fn read_directory_plus(directory: Place<'_>, cursor: &mut DirectoryCursor)

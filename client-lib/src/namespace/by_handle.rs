@@ -31,6 +31,13 @@ impl FileIdentity {
         &self.path
     }
 
+    /// Gives `path` to the identity of a file that was opened through a handle, and so has none.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn or_path(self, path: &[u8]) -> Self {
+        if self.path.is_empty() { Self { path: path.to_vec(), ..self } } else { self }
+    }
+
     /// Encodes the identity, to pass it to another process.
     pub fn to_bytes(&self) -> Vec<u8> {
         let open =

@@ -20,6 +20,11 @@ const HANDLE_NAME_PREFIX: &str = ".burstbay-hidden.handle.";
 pub struct Handle(Arc<SignedHandle>);
 
 impl Handle {
+    /// The extended attribute of a directory on a mount that holds its [encoded](Self::to_bytes)
+    /// handle. The kernel checks no permission in this namespace.
+    #[doc(hidden)]
+    pub const XATTR: &str = "system.burstbay.handle";
+
     /// The file's id.
     pub fn fid(&self) -> Fid {
         self.0.fid.into()

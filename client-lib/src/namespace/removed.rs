@@ -1,8 +1,12 @@
-//! Tells a directory that was removed from one that cannot be reached.
+//! Finds a directory that was renamed, and tells one that was removed from one that cannot be reached.
 //!
 //! A request for a name fails with `ESTALE` in both cases. Programs such as `rm -rf` expect `ENOENT`
 //! in the first, because a removed directory has no names.
 
+use bb_proto::meta::NamespaceOp;
+use bb_proto::write_back::OpPublish;
+
+use super::ReplyDetail;
 use super::place::{Handle, Place};
 use crate::client::Client;
 
@@ -19,6 +23,19 @@ pub enum DirectoryFate {
 }
 
 impl Client {
+    /// A recent path of a directory, without symbolic links. The caller must verify it by a lookup.
+    /// The server may report none for the root, and for a directory without a name.
+    ///
+    /// # Errors
+    /// [`crate::Error`], with `ESTALE` if the directory cannot be reached.
+    #[doc(hidden)]
+    pub async fn path_of_directory(&self, directory: &Handle) -> crate::Result<Option<Vec<u8>>> {
+        let op = OpPublish { id: 1, finds_backing: true, ..OpPublish::default() };
+        let op = Place::Handle(directory).wrap(None, NamespaceOp::Publish(op));
+        let path = self.admitted_op(op, ReplyDetail::Attributes).await?.bytes;
+        Ok(Some(path).filter(|path| !path.is_empty()))
+    }
+
     /// Examines a directory. `path` is its last known path, unless it has lost its name. `ESTALE`
     /// alone proves nothing, because the backing file system also reports failed requests that way.
     ///

@@ -120,7 +120,7 @@ pub struct OpPublish {
     #[prost(fixed64, tag = "2")]
     pub id: u64,
     /// The server publishes nothing, and replies with the attributes of the backing file, if any.
-    /// Outside a tree, the reply has the path without symbolic links.
+    /// Outside a tree, or if `id` is not 0, the reply has the path without symbolic links.
     #[prost(bool, tag = "3")]
     pub finds_backing: bool,
     /// Selects the QoS rules. The server that receives the request sets it.

@@ -741,6 +741,9 @@ impl Filesystem for Bbfs {
                 XattrReply(reply, size).send(Ok(mount.describe_cluster(&worker.client)));
             });
         }
+        if name == bb_client::Handle::XATTR {
+            return XattrReply(reply, size).send(self.0.directory_handle(id.0));
+        }
         if self.0.lacks_xattr(id.0, name.as_bytes()) {
             return reply.error(Errno::ENODATA);
         }

@@ -1,12 +1,14 @@
 //! The commands of `ime-ctl`. See [`bb_proto::mount_control`].
 
-use bb_client::{Client, Error, Result};
+use bb_client::{Client, Error, Handle, Result};
 use bb_proto::log_level::LEVEL_MAX;
 use bb_proto::meta::{self, FileState, Residency};
 use bb_proto::mount_control::{self, Command, MountedCluster, Reply, Start};
+use fuser::Errno;
 
 use super::{Call, FileCall};
-use crate::mount::Mount;
+use crate::attributes::is_directory;
+use crate::mount::{Mount, lock};
 
 /// The most addresses that a command gets from the settings, and again from the cluster map.
 const SERVERS_MAX: usize = 32;
@@ -24,6 +26,14 @@ impl Mount {
         let configured = Some(self.backing_path.clone()).filter(|path| !path.is_empty());
         let bfs_mount_point = configured.or_else(|| client.mount_point()).unwrap_or_default();
         meta::encode(&MountedCluster { uuid: map.cluster.clone(), servers, bfs_mount_point })
+    }
+
+    /// The value of [`Handle::XATTR`]. The preload library reads it from its working directory, whose
+    /// path in the kernel is outdated after a rename by another client.
+    pub fn directory_handle(&self, id: u64) -> std::result::Result<Vec<u8>, Errno> {
+        let mut nodes = lock(&self.nodes);
+        let directory = nodes.get(id).filter(|node| is_directory(&node.attributes));
+        directory.and_then(|node| node.handle.as_ref()).map(Handle::to_bytes).ok_or(Errno::ENODATA)
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use libc::c_int;
 
 use crate::boundary::{Errno, Result, unsigned};
-use crate::file_system::{Anchor, FileId, Listing, Target};
+use crate::file_system::{FileId, Listing, Target};
 use crate::kernel_file::KernelFile;
 use crate::layer::{File, Lock, LockKind, LockOwner, Opening};
 use crate::mapped_copy;
@@ -188,8 +188,7 @@ impl Description {
     /// The file itself, for the calls on names.
     pub fn target(&self) -> Result<Target> {
         let placeholder = self.placeholder().ok_or(Errno(libc::EBADF))?;
-        let anchor = Anchor { token: placeholder.token().to_vec(), name: Vec::new() };
-        Ok(Target { path: placeholder.path().to_vec(), follow: false, anchor: Some(anchor) })
+        Ok(Target::of_open(placeholder.path(), placeholder.token()))
     }
 
     pub fn stat(&self, fd: c_int) -> Result<libc::stat> {

@@ -19,20 +19,39 @@ pub fn below<'a>(path: &'a [u8], directory: &[u8]) -> Option<&'a [u8]> {
 pub struct Anchor {
     /// The [`Opened::token`] of an open file or directory.
     pub token: Vec<u8>,
-    /// One name in that directory. An empty name means the file itself.
-    pub name: Vec<u8>,
+    /// A relative path in that directory, without "." or ".." or a trailing slash. An empty path
+    /// means the file itself.
+    pub rest: Vec<u8>,
 }
 
 /// The file that a call concerns.
 #[derive(Clone, Debug)]
 pub struct Target {
     /// The path below the root. It starts with "/" and has no "." or ".." component. A trailing
-    /// slash requires a directory.
+    /// slash requires a directory. With an anchor, this is only the last known path.
     pub path: Vec<u8>,
     /// Whether a symbolic link at the end of the path is followed.
     pub follow: bool,
-    /// The same file, if the call named it through a descriptor.
+    /// The file, if the call named it through a descriptor or the working directory.
     pub anchor: Option<Anchor>,
+}
+
+impl Target {
+    /// The open file or directory `token` itself.
+    pub fn of_open(path: &[u8], token: &[u8]) -> Self {
+        let anchor = Anchor { token: token.to_vec(), rest: Vec::new() };
+        Self { path: path.to_vec(), follow: false, anchor: Some(anchor) }
+    }
+
+    /// The last known path of the anchor's own file, or else the whole path. It has no trailing
+    /// slash, and so is empty for the root.
+    pub fn anchor_path(&self) -> &[u8] {
+        let path = self.path.strip_suffix(b"/").unwrap_or(&self.path);
+        match self.anchor.as_ref().map_or(0, |anchor| anchor.rest.len()) {
+            0 => path,
+            len => &path[..path.len().saturating_sub(len + 1)],
+        }
+    }
 }
 
 /// The result of an open.
@@ -142,6 +161,17 @@ pub trait FileSystem: Send + Sync {
     fn is_alias(&self, path: &[u8]) -> bool;
     /// The path below the root that an alias names.
     fn expand_alias(&self, path: &CStr) -> Result<Vec<u8>>;
+
+    /// The current [`Target::path`] of a target, whose anchor may have been renamed.
+    ///
+    /// # Errors
+    /// `ENOENT` if the anchor was removed.
+    fn current_path(&self, target: &Target) -> Result<Vec<u8>>;
+    /// The token of a directory on the kernel's mount, which `kernel_path` leads to. `path` is its last
+    /// known path below the root. `None` if the kernel has another kind of file there.
+    fn token_on_mount(&self, kernel_path: &CStr, path: &[u8]) -> Result<Option<Vec<u8>>>;
+    /// False if a token for `path` comes from a program that had another file system there.
+    fn has_issued(&self, token: &[u8], path: &[u8]) -> bool;
 
     /// open(2). After `EOPNOTSUPP`, the caller tries the kernel's mount.
     fn open(&self, target: &Target, flags: c_int, mode: u32) -> Result<Opened>;

@@ -2,6 +2,8 @@
 //!
 //! Most paths are decided by their text, without a system call. Symbolic links are resolved here
 //! only if the path has "..", or after a failure that a link across the boundary would explain.
+//!
+//! A relative path that starts inside is anchored at its directory, which may be renamed at any time.
 
 use std::ffi::CString;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -11,9 +13,12 @@ use libc::c_int;
 use crate::boundary::{Errno, Result, Status, Text, errno, fail, finish, inside, is_inside};
 use crate::file_system::{Anchor, FileSystem, Target};
 use crate::signals::rescue::unless_dying;
-use crate::{process, sys, table, working_directory};
+use crate::working_directory::{self, Directory};
+use crate::{process, sys, table};
 
 const LINKS_MAX: u32 = 40;
+/// The search for a parent starts again if a rename overtakes it.
+const PARENT_ATTEMPTS: u32 = 32;
 const PATH_BYTES_MAX: usize = 4_095;
 
 /// A path argument, with the directory that it is relative to.
@@ -133,36 +138,29 @@ fn may_be_inside(file_system: &dyn FileSystem, named: Named<'_>) -> bool {
     starts_inside || file_system.is_alias(path) || file_system.may_be_entered_by(path)
 }
 
-/// Where a path starts.
-struct Start {
-    path: Vec<u8>,
-    token: Option<Vec<u8>>,
-}
-
 /// True if `path` is an ancestor of the root that the kernel does not have.
 fn is_missing_ancestor(file_system: &dyn FileSystem, path: &[u8]) -> bool {
     let stat = || sys::stat_at(libc::AT_FDCWD, &sys::c_string(path)?, 0).map(drop);
     !path.is_empty() && file_system.leads_to_root(path) && stat() == Err(Errno(libc::ENOENT))
 }
 
-/// `None` if the kernel has to report the error.
-fn start_of(directory: c_int) -> Result<Option<Start>> {
+/// Where a relative path starts. `None` if the kernel has to report the error.
+fn start_of(directory: c_int) -> Result<Option<Directory>> {
     if let Some(description) = table::verified(directory) {
         let Some(placeholder) = description.placeholder() else { return Ok(None) };
         if !description.is_directory() {
             return Err(Errno(libc::ENOTDIR));
         }
         let token = Some(placeholder.token().to_vec());
-        return Ok(Some(Start { path: description.path().to_vec(), token }));
+        return Ok(Some(Directory { path: description.path().to_vec(), token }));
     }
-    let path = match directory {
+    let start = match directory {
         libc::AT_FDCWD => {
-            working_directory::get().map_or_else(sys::getcwd, |path| Ok(path.to_vec()))
+            working_directory::get()?.or_else(|| sys::getcwd().ok().map(Directory::at))
         }
-        _ => sys::readlink(&sys::proc_path(directory))
-            .map(|link| working_directory::stands_for(&link).unwrap_or(&link).to_vec()),
+        _ => Directory::behind(directory)?,
     };
-    Ok(path.ok().filter(|path| path.starts_with(b"/")).map(|path| Start { path, token: None }))
+    Ok(start.filter(|start| start.path.starts_with(b"/")))
 }
 
 /// With `is_thorough`, this resolves all symbolic links.
@@ -190,20 +188,26 @@ fn locate(file_system: &dyn FileSystem, named: Named<'_>, is_thorough: bool) -> 
     let start = if file_system.is_alias(path) {
         expanded = file_system.expand_alias(text)?;
         path = &expanded;
-        Start { path: file_system.root().to_vec(), token: None }
+        Directory::at(file_system.root().to_vec())
     } else if path.starts_with(b"/") {
-        Start { path: Vec::new(), token: None }
+        Directory::at(Vec::new())
     } else {
         let Some(start) = start_of(directory)? else { return Ok(Location::Kernel) };
         start
     };
     let follow = follows_link || needs_directory;
-    let mut walk = Walk { file_system, is_thorough, at: Vec::new(), was_inside: false };
-    walk.run(&[&start.path, &b"/"[..], path].concat(), follow)?;
+    let mut walk = Walk::new(file_system, is_thorough);
+    match start.token {
+        Some(token) => {
+            walk.start_at(start.path.clone(), token);
+            walk.run(path, follow)?;
+        }
+        None => walk.run(&[&start.path, &b"/"[..], path].concat(), follow)?,
+    }
     let slash: &[u8] = if needs_directory { b"/" } else { b"" };
     let Some(rest) = file_system.claim(&walk.at) else {
         if is_missing_ancestor(file_system, &walk.at) {
-            let open = working_directory::open(&walk.at)?;
+            let open = Directory::at(walk.at).stand_in()?;
             let path = sys::c_string([sys::proc_path(open.0).as_bytes(), b"/"].concat())?;
             return Ok(Location::StandIn { path, _open: open });
         }
@@ -213,14 +217,8 @@ fn locate(file_system: &dyn FileSystem, named: Named<'_>, is_thorough: bool) -> 
         let slash = if walk.at.is_empty() { b"/" } else { slash };
         return sys::c_string([&walk.at, slash].concat()).map(Location::Moved);
     };
-    let name = match path {
-        _ if is_thorough => None,
-        b"." => Some(Vec::new()),
-        name => (!needs_directory && !name.contains(&b'/')).then(|| name.to_vec()),
-    };
-    let anchor = start.token.zip(name).map(|(token, name)| Anchor { token, name });
     let path = if rest.is_empty() { b"/".to_vec() } else { [rest, slash].concat() };
-    Ok(Location::Inside(Target { path, follow, anchor }))
+    Ok(Location::Inside(Target { path, follow, anchor: walk.anchor }))
 }
 
 /// Resolves a path one component at a time, on both sides of the boundary.
@@ -230,21 +228,102 @@ struct Walk<'a> {
     is_thorough: bool,
     /// The normalized path so far. It is empty for "/".
     at: Vec<u8>,
+    /// The same position, if the path has started at a directory inside and has not left. `at` is then
+    /// only its last known path.
+    anchor: Option<Anchor>,
     was_inside: bool,
 }
 
-impl Walk<'_> {
+/// Removes the last component of a path.
+fn pop(path: &mut Vec<u8>) {
+    path.truncate(path.iter().rposition(|byte| *byte == b'/').unwrap_or(0));
+}
+
+/// The token of the directory at `target`.
+pub fn token_of(file_system: &dyn FileSystem, target: &Target) -> Result<Vec<u8>> {
+    Ok(file_system.open(target, libc::O_PATH | libc::O_DIRECTORY, 0)?.token)
+}
+
+impl<'a> Walk<'a> {
+    const fn new(file_system: &'a dyn FileSystem, is_thorough: bool) -> Self {
+        Self { file_system, is_thorough, at: Vec::new(), anchor: None, was_inside: false }
+    }
+
+    fn start_at(&mut self, path: Vec<u8>, token: Vec<u8>) {
+        self.at = path;
+        self.anchor = Some(Anchor { token, rest: Vec::new() });
+        self.was_inside = true;
+    }
+
+    fn push(&mut self, name: &[u8]) {
+        self.at.push(b'/');
+        self.at.extend_from_slice(name);
+        if let Some(Anchor { rest, .. }) = &mut self.anchor {
+            rest.extend((!rest.is_empty()).then_some(b'/'));
+            rest.extend_from_slice(name);
+        }
+    }
+
+    /// Moves to the directory that contains the current position.
+    fn ascend(&mut self) -> Result<()> {
+        match self.anchor.take() {
+            Some(Anchor { token, rest }) if rest.is_empty() => return self.leave_anchor(&token),
+            Some(Anchor { token, mut rest }) => {
+                pop(&mut rest);
+                self.anchor = Some(Anchor { token, rest });
+            }
+            None => {}
+        }
+        pop(&mut self.at);
+        Ok(())
+    }
+
+    /// Moves from the directory `token` to its present parent.
+    fn leave_anchor(&mut self, token: &[u8]) -> Result<()> {
+        let system = self.file_system;
+        for _ in 0..PARENT_ATTEMPTS {
+            let mut parent = self.at.clone();
+            pop(&mut parent);
+            let (Some(path), Some(_)) = (system.claim(&self.at), system.claim(&parent)) else {
+                self.at = parent;
+                return Ok(());
+            };
+            let child = Target::of_open(path, token);
+            if let Some(token) = self.verified_parent(&child) {
+                self.start_at(parent, token?);
+                return Ok(());
+            }
+            self.at = process::absolute(&system.current_path(&child)?);
+        }
+        Err(Errno(libc::ESTALE))
+    }
+
+    /// The token of the parent that the path of `child` names. `None` if that does not contain `child`.
+    fn verified_parent(&self, child: &Target) -> Option<Result<Vec<u8>>> {
+        let system = self.file_system;
+        let name = last_component(&child.path);
+        let path = child.path[..child.path.len() - name.len()].to_vec();
+        let found =
+            token_of(system, &Target { path, follow: true, anchor: None }).and_then(|token| {
+                let anchor = Some(Anchor { token: token.clone(), rest: name.to_vec() });
+                let entry = Target { path: child.path.clone(), follow: false, anchor };
+                Ok((system.identify(&entry)? == system.identify(child)?).then_some(token))
+            });
+        match found {
+            Err(Errno(libc::ENOENT | libc::ENOTDIR | libc::ELOOP | libc::EXDEV)) => None,
+            found => found.transpose(),
+        }
+    }
+
     fn run(&mut self, path: &[u8], follow: bool) -> Result<()> {
         let mut ahead: Vec<Vec<u8>> = components(path).rev().map(<[u8]>::to_vec).collect();
         let mut links = 0;
         while let Some(name) = ahead.pop() {
             if name == b".." {
-                self.at.truncate(self.at.iter().rposition(|byte| *byte == b'/').unwrap_or(0));
+                self.ascend()?;
                 continue;
             }
-            let parent_len = self.at.len();
-            self.at.push(b'/');
-            self.at.extend_from_slice(&name);
+            self.push(&name);
             self.was_inside |= self.file_system.claim(&self.at).is_some();
             let is_last = ahead.is_empty();
             let matters = self.is_thorough || ahead.iter().any(|name| name == b"..");
@@ -263,7 +342,11 @@ impl Walk<'_> {
             if links > LINKS_MAX {
                 return Err(Errno(libc::ELOOP));
             }
-            self.at.truncate(if text.starts_with(b"/") { 0 } else { parent_len });
+            if text.starts_with(b"/") {
+                (self.at, self.anchor) = (Vec::new(), None);
+            } else {
+                self.ascend()?;
+            }
             ahead.extend(components(&text).rev().map(<[u8]>::to_vec));
         }
         Ok(())
@@ -281,7 +364,7 @@ impl Walk<'_> {
                 text => text.map(Some),
             };
         };
-        let target = Target { path: rest.to_vec(), follow: false, anchor: None };
+        let target = Target { path: rest.to_vec(), follow: false, anchor: self.anchor.clone() };
         match self.file_system.stat(&target)?.st_mode & libc::S_IFMT {
             libc::S_IFLNK => self.file_system.readlink(&target).map(Some),
             kind if kind == libc::S_IFDIR || is_last => Ok(None),
@@ -293,8 +376,8 @@ impl Walk<'_> {
 /// The absolute path of an existing `target`, without symbolic links. It fails with `EXDEV` if a
 /// link leads out of the file system.
 pub fn canonical(file_system: &dyn FileSystem, target: &Target) -> Result<Vec<u8>> {
-    let mut walk = Walk { file_system, is_thorough: true, at: Vec::new(), was_inside: false };
-    walk.run(&process::absolute(&target.path), true)?;
+    let mut walk = Walk::new(file_system, true);
+    walk.run(&process::absolute(&file_system.current_path(target)?), true)?;
     file_system.claim(&walk.at).ok_or(Errno(libc::EXDEV))?;
     Ok(walk.at)
 }

@@ -58,6 +58,17 @@ impl<T> Slot<T> {
         (!old.is_null()).then(|| unsafe { Arc::from_raw(old) })
     }
 
+    /// Sets the value, if it is still `old`.
+    pub fn replace_if_same(&self, old: &Arc<T>, new: Arc<T>) {
+        let value = self.lock();
+        if !std::ptr::eq(value, Arc::as_ptr(old)) {
+            return self.0.store(value, Ordering::Release);
+        }
+        self.0.store(Arc::into_raw(new).cast_mut(), Ordering::Release);
+        // SAFETY: the slot owned this count.
+        drop(unsafe { Arc::from_raw(value) });
+    }
+
     /// Replaces the value by a function of it. Other threads spin meanwhile.
     pub fn update(&self, change: impl FnOnce(Option<&T>) -> Option<Arc<T>>) {
         let old = self.lock();

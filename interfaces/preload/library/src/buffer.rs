@@ -5,8 +5,8 @@ use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bb_client::blocking::Client;
-use bb_client::{AttributeChanges, DirectoryReader, Place, SetTime};
+use bb_client::blocking::{self, Client};
+use bb_client::{AttributeChanges, DirectoryReader, Entry, Place, SetTime};
 use bb_hosted::paths::{self, MountPoints};
 use bb_hosted::status::as_statvfs;
 use bb_hosted::{credentials, learned_mount, log};
@@ -20,7 +20,7 @@ use libc::c_int;
 use crate::connection::{self, connection, current, errno};
 use crate::file::{BufferFile, Open};
 use crate::mount::Mount;
-use crate::position::{Position, kind_of, or_removed, stat_of};
+use crate::position::{Base, Position, kind_of, lookup, or_root, stat_of};
 use crate::{listed, mapped, self_copy, token};
 
 pub struct Buffer {
@@ -52,8 +52,8 @@ impl Buffer {
         call: impl FnOnce(&Client, Place<'_>) -> bb_client::Result<T>,
     ) -> Result<T> {
         let client = self.client()?;
-        let result = call(&client, Position::resolved(&client, target)?.place());
-        result.map_err(|error| or_removed(&client, target, errno(error)))
+        let position = Position::resolved(&client, target)?;
+        call(&client, position.place()).map_err(|error| position.or_removed(&client, errno(error)))
     }
 
     /// Writes back the file of `target`, if its I/O goes through the mount.
@@ -61,14 +61,15 @@ impl Buffer {
         if mapped::is_empty() {
             return Ok(());
         }
-        let file = mapped::find(Position::of(target)?.lookup(&self.client()?)?.attributes.inode);
+        let file = mapped::find(lookup(&self.client()?, target)?.attributes.inode);
         file.map_or(Ok(()), |file| file.write_back())
     }
 
     /// Makes this process's writes visible under the new name that `target` is about to get.
-    fn write_back_for_new_name(&self, target: &Target) -> Result<()> {
+    fn write_back_for_new_name(&self, target: &Target, at: &Position<'_>) -> Result<()> {
         self.write_back_mapping(target)?;
-        self.examine(target, Client::write_back_at)
+        let client = self.client()?;
+        client.write_back_at(at.place()).map_err(|error| at.or_removed(&client, errno(error)))
     }
 
     /// Notes that the session may be all that keeps an open file from being deleted.
@@ -83,7 +84,7 @@ impl Buffer {
     /// Opens a directory, or any file with `O_PATH`.
     fn open_without_data(&self, target: &Target, flags: c_int) -> Result<Opened> {
         let client = self.client()?;
-        let entry = Position::of(target)?.lookup(&client)?;
+        let entry = lookup(&client, target)?;
         let (kind, attributes) = (kind_of(&entry), &entry.attributes);
         if flags & libc::O_DIRECTORY != 0 && kind != libc::S_IFDIR {
             return Err(Errno(libc::ENOTDIR));
@@ -117,12 +118,26 @@ pub fn report_loss(path: &[u8], errno: i32) {
 /// Runs a call that changes a file or a name.
 fn modify<T>(
     client: &Client,
-    target: &Target,
+    position: &Position<'_>,
     call: impl FnOnce(&Client, Place<'_>) -> bb_client::Result<T>,
 ) -> Result<()> {
-    let result = call(client, Position::resolved(client, target)?.place());
+    let result = call(client, position.place());
     listed::note_change();
-    result.map(drop).map_err(|error| or_removed(client, target, errno(error)))
+    result.map(drop).map_err(|error| position.or_removed(client, errno(error)))
+}
+
+/// Opens the target of the symbolic link at `position`, which has an anchor.
+fn open_through_link(
+    client: &Client,
+    position: &Position<'_>,
+    flags: c_int,
+) -> Result<(blocking::File, Entry)> {
+    let entry = match position.lookup(client) {
+        // The caller then resolves the link itself, and creates the file under its own name.
+        Err(Errno(libc::ENOENT)) if flags & libc::O_CREAT != 0 => return Err(Errno(libc::EXDEV)),
+        entry => entry?,
+    };
+    client.open_at(Place::Handle(&entry.handle), flags & !libc::O_CREAT, 0).map_err(errno)
 }
 
 impl FileSystem for Buffer {
@@ -178,6 +193,25 @@ impl FileSystem for Buffer {
         mounts.resolve(&path).map_err(errno)?.ok_or(Errno(libc::ENOENT))
     }
 
+    fn current_path(&self, target: &Target) -> Result<Vec<u8>> {
+        let Some(base) = Base::of(target)? else { return Ok(target.path.clone()) };
+        let path = [&base.current_path(&self.client()?)?, &target.path[base.path.len()..]].concat();
+        Ok(or_root(&path).to_vec())
+    }
+
+    fn token_on_mount(&self, kernel_path: &CStr, path: &[u8]) -> Result<Option<Vec<u8>>> {
+        let Some(base) = Base::on_mount(kernel_path, path) else { return Ok(None) };
+        // The mount may belong to another user. The servers would then check its handle in each call.
+        let client = self.client()?;
+        let own = client.lookup(Place::Handle(&base.handle));
+        let own = own.map_err(|error| base.or_removed(&client, errno(error)))?;
+        Ok(Some(token::encode(&self.mount.instance, &own.handle, None)))
+    }
+
+    fn has_issued(&self, token: &[u8], _: &[u8]) -> bool {
+        token::instance(token) == Some(&self.mount.instance)
+    }
+
     fn open(&self, target: &Target, flags: c_int, mode: u32) -> Result<Opened> {
         let is_temporary = flags & (libc::O_TMPFILE | libc::O_PATH) == libc::O_TMPFILE;
         if flags & (libc::O_DIRECTORY | libc::O_PATH) != 0 && !is_temporary {
@@ -190,17 +224,20 @@ impl FileSystem for Buffer {
         }
         let locate = if is_temporary { Position::resolved } else { Position::checked };
         let position = locate(&client, target)?;
+        if flags & libc::O_CREAT != 0 && position.needs_directory() {
+            return Err(Errno(libc::EISDIR));
+        }
         let client_flags = flags & !libc::O_APPEND;
         let opened = match client.open_at(position.place(), client_flags, mode) {
             Err(error) if error.errno() == libc::ELOOP && position.stops_at_link() => {
-                client.open_at(Place::Path(&target.path), client_flags, mode)
+                open_through_link(&client, &position, client_flags)
             }
-            opened => opened,
+            opened => opened.map_err(errno),
         };
         if flags & (libc::O_CREAT | libc::O_TRUNC) != 0 {
             listed::note_change();
         }
-        let (file, entry) = match opened.map_err(errno) {
+        let (file, entry) = match opened {
             Err(Errno(libc::EISDIR)) if !creates => {
                 return self.open_without_data(target, flags | libc::O_DIRECTORY);
             }
@@ -209,12 +246,12 @@ impl FileSystem for Buffer {
                     position.lookup(&client).is_ok_and(|entry| kind_of(&entry) != libc::S_IFREG);
                 return Err(if is_special { Errno(libc::EOPNOTSUPP) } else { error });
             }
-            opened => opened.map_err(|error| or_removed(&client, target, error))?,
+            opened => opened.map_err(|error| position.or_removed(&client, error))?,
         };
         let token = token::encode(
             &self.mount.instance,
             &entry.handle,
-            Some(&file.identity().map_err(errno)?),
+            Some(&file.identity().map_err(errno)?.or_path(&target.path)),
         );
         let open = Some(Open::new(file, connection(self.mount)?));
         let (path, inode) = ([self.root(), &target.path].concat(), entry.attributes.inode);
@@ -298,7 +335,7 @@ impl FileSystem for Buffer {
         }
         let cached =
             current(self.mount).and_then(|it| it.listed.entry(target, || self.client().ok()));
-        let entry = cached.map_or_else(|| Position::of(target)?.lookup(&self.client()?), Ok)?;
+        let entry = cached.map_or_else(|| lookup(&self.client()?, target), Ok)?;
         stat_of(self.mount, &connection(self.mount)?.client, &entry.attributes)
     }
 
@@ -319,7 +356,8 @@ impl FileSystem for Buffer {
         if let Changes::Times(..) = changes {
             self.write_back_mapping(target)?;
         }
-        modify(&self.client()?, target, |client, place| {
+        let client = self.client()?;
+        modify(&client, &Position::resolved(&client, target)?, |client, place| {
             let changes = match changes {
                 Changes::Size(size) => return client.truncate_at(place, size),
                 Changes::Mode(mode) => AttributeChanges { mode: Some(mode), ..none },
@@ -334,24 +372,29 @@ impl FileSystem for Buffer {
         })?;
         match changes {
             Changes::Size(size) if mapped::was_ever_used() => {
-                mapped::follow_truncate(&Position::of(target)?.lookup(&self.client()?)?, size)
+                mapped::follow_truncate(&lookup(&self.client()?, target)?, size)
             }
             _ => Ok(()),
         }
     }
 
     fn mkdir(&self, target: &Target, mode: u32) -> Result<()> {
-        modify(&self.creating_client()?, target, |client, place| client.mkdir_at(place, mode))
+        let client = self.creating_client()?;
+        modify(&client, &Position::of(&client, target)?, |client, place| {
+            client.mkdir_at(place, mode)
+        })
     }
 
     fn mknod(&self, target: &Target, mode: u32, device: u64) -> Result<()> {
-        Position::of_new_file(&self.client()?, target)?;
-        modify(&self.creating_client()?, target, |client, place| client.mknod(place, mode, device))
+        let client = self.creating_client()?;
+        let position = Position::of_new_file(&client, target)?;
+        modify(&client, &position, |client, place| client.mknod(place, mode, device))
     }
 
     fn symlink(&self, text: &[u8], target: &Target) -> Result<()> {
-        Position::of_new_file(&self.client()?, target)?;
-        modify(&self.client()?, target, |client, place| client.symlink(text, place))
+        let client = self.client()?;
+        let position = Position::of_new_file(&client, target)?;
+        modify(&client, &position, |client, place| client.symlink(text, place))
     }
 
     fn readlink(&self, target: &Target) -> Result<Vec<u8>> {
@@ -359,35 +402,45 @@ impl FileSystem for Buffer {
     }
 
     fn link(&self, from: &Target, to: &Target) -> Result<()> {
-        self.write_back_for_new_name(from)?;
-        let to = Position::of_new_file(&self.client()?, to)?;
-        modify(&self.client()?, from, |client, from| client.link(from, to.place()))
+        let client = self.client()?;
+        let source = Position::resolved(&client, from)?;
+        self.write_back_for_new_name(from, &source)?;
+        let to = Position::of_new_file(&client, to)?;
+        modify(&client, &source, |client, from| client.link(from, to.place()))
+            .map_err(|error| to.or_removed(&client, error))
     }
 
     fn unlink(&self, target: &Target) -> Result<()> {
         let client = self.client()?;
         self_copy::check(self.mount, &client, target)?;
         self.note_unlink()?;
-        modify(&client, target, Client::unlink_at)
+        modify(&client, &Position::of_entry(&client, target)?, Client::unlink_at)
     }
 
     fn rmdir(&self, target: &Target) -> Result<()> {
         let client = self.client()?;
         self_copy::check(self.mount, &client, target)?;
-        modify(&client, target, Client::rmdir_at)
+        modify(&client, &Position::of_entry(&client, target)?, Client::rmdir_at)
     }
 
     fn rename(&self, from: &Target, to: &Target, flags: u32) -> Result<()> {
+        let client = self.client()?;
         for target in [from, to] {
-            self_copy::check(self.mount, &self.client()?, target)?;
+            self_copy::check(self.mount, &client, target)?;
         }
-        self.write_back_for_new_name(from)?;
-        if flags & libc::RENAME_EXCHANGE != 0 {
-            self.write_back_for_new_name(to)?;
+        let (old, new) = (Position::of_entry(&client, from)?, Position::of_entry(&client, to)?);
+        let is_exchange = flags & libc::RENAME_EXCHANGE != 0;
+        let is_file = |entry: Entry| kind_of(&entry) != libc::S_IFDIR;
+        if new.needs_directory() && !is_exchange && client.lookup(old.place()).is_ok_and(is_file) {
+            return Err(Errno(libc::ENOTDIR));
         }
-        let to = Position::of(to)?;
+        self.write_back_for_new_name(from, &old)?;
+        if is_exchange {
+            self.write_back_for_new_name(to, &new)?;
+        }
         self.note_unlink()?;
-        modify(&self.client()?, from, |client, from| client.rename_at(from, to.place(), flags))
+        modify(&client, &old, |client, from| client.rename_at(from, new.place(), flags))
+            .map_err(|error| new.or_removed(&client, error))
     }
 
     fn get_xattr(&self, target: &Target, name: &[u8]) -> Result<Vec<u8>> {
@@ -399,7 +452,9 @@ impl FileSystem for Buffer {
     }
 
     fn set_xattr(&self, target: &Target, name: &[u8], value: &[u8], flags: u32) -> Result<()> {
-        modify(&self.client()?, target, |client, place| client.set_xattr(place, name, value, flags))
+        let client = self.client()?;
+        let position = Position::resolved(&client, target)?;
+        modify(&client, &position, |client, place| client.set_xattr(place, name, value, flags))
     }
 
     fn list_xattr(&self, target: &Target) -> Result<Vec<u8>> {
@@ -408,7 +463,9 @@ impl FileSystem for Buffer {
     }
 
     fn remove_xattr(&self, target: &Target, name: &[u8]) -> Result<()> {
-        modify(&self.client()?, target, |client, place| client.remove_xattr(place, name))
+        let client = self.client()?;
+        let position = Position::resolved(&client, target)?;
+        modify(&client, &position, |client, place| client.remove_xattr(place, name))
     }
 
     fn owns_descriptor(&self, fd: c_int) -> bool {
@@ -426,10 +483,9 @@ impl FileSystem for Buffer {
     }
 
     fn identify(&self, target: &Target) -> Result<FileId> {
-        let position = Position::of(target)?;
-        let fid = match position.place() {
-            Place::Handle(handle) => handle.fid(),
-            _ => position.lookup(&self.client()?)?.handle.fid(),
+        let fid = match &target.anchor {
+            Some(anchor) if anchor.rest.is_empty() => token::handle(&anchor.token)?.fid(),
+            _ => lookup(&self.client()?, target)?.handle.fid(),
         };
         Ok(fid.0)
     }

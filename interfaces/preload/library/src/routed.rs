@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use bb_icf::{Proxy, Run, Section};
 use bb_intercept::{
-    Changes, Ending, Errno, File, FileId, FileSystem, Listing, Opened, Result, Target, below,
+    Anchor, Changes, Ending, Errno, File, FileId, FileSystem, Listing, Opened, Result, Target,
+    below,
 };
 use libc::c_int;
 
@@ -71,10 +72,11 @@ impl Routed {
     fn route(&self, target: &Target) -> Result<(&Buffer, Target)> {
         let (buffer, rest) = self.find(&target.path).ok_or(Errno(libc::EXDEV))?;
         let path = if rest.is_empty() { b"/" } else { rest };
-        Ok((
-            buffer,
-            Target { path: path.to_vec(), follow: target.follow, anchor: target.anchor.clone() },
-        ))
+        // A relative path can lead from one cluster into another.
+        let is_own =
+            |anchor: &Anchor| anchor.rest.is_empty() || buffer.has_issued(&anchor.token, path);
+        let anchor = target.anchor.clone().filter(is_own);
+        Ok((buffer, Target { path: path.to_vec(), follow: target.follow, anchor }))
     }
 
     fn route_both(&self, from: &Target, to: &Target) -> Result<(&Buffer, Target, Target)> {
@@ -132,6 +134,24 @@ impl FileSystem for Routed {
 
     fn expand_alias(&self, path: &CStr) -> Result<Vec<u8>> {
         Ok([self.buffer.root(), b"/", &self.buffer.expand_alias(path)?].concat())
+    }
+
+    fn current_path(&self, target: &Target) -> Result<Vec<u8>> {
+        let (_, rest) = self.find(&target.path).ok_or(Errno(libc::EXDEV))?;
+        let root = &target.path[..target.path.len() - rest.len()];
+        let (buffer, routed) = self.route(target)?;
+        Ok([root, &buffer.current_path(&routed)?].concat())
+    }
+
+    fn token_on_mount(&self, kernel_path: &CStr, path: &[u8]) -> Result<Option<Vec<u8>>> {
+        match self.buffer.claim(path).filter(|_| self.serves_buffer) {
+            Some(rest) => self.buffer.token_on_mount(kernel_path, rest),
+            None => Ok(None),
+        }
+    }
+
+    fn has_issued(&self, token: &[u8], path: &[u8]) -> bool {
+        self.find(path).is_some_and(|(buffer, rest)| buffer.has_issued(token, rest))
     }
 
     fn restore(&self, path: &[u8], inode: u64, token: &[u8], flags: c_int) -> Box<dyn File> {

@@ -165,6 +165,9 @@ impl InTree<'_> {
                 if let Some(backing) = &inode.backing {
                     reply.attributes = view.backing_attributes(backing).await?;
                 }
+                if op.id != 0 {
+                    reply.bytes = view.path_of(node.number).await?.unwrap_or_default();
+                }
             }
             Op::Publish(op) => reply = with_detail(self.publish(&node, op).await?),
             _ if !inode.is_directory() => return Err(errno(libc::ENOTDIR)),

@@ -105,7 +105,7 @@ pub fn open_target(
     let is_directory = flags & libc::O_TMPFILE == libc::O_DIRECTORY;
     let opened = match system.open(target, flags, mode & 0o7777) {
         Err(Errno(libc::EOPNOTSUPP)) if !is_directory && system.is_mounted() => {
-            let path = sys::c_string(process::absolute(&target.path))?;
+            let path = sys::c_string(process::absolute(&system.current_path(target)?))?;
             return sys::open(&path, flags, mode).map(sys::Fd::release);
         }
         opened => opened?,

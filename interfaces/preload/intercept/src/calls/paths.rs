@@ -5,10 +5,11 @@ use libc::{AT_FDCWD, c_char, c_int};
 use super::done;
 use super::status::followed;
 use crate::boundary::{Errno, Result, Text, bytes_mut, check_capacity, finish, inside, is_inside};
+use crate::description::Description;
 use crate::file_system::{FileSystem, Target};
 use crate::locate::{Named, canonical, named_descriptor, on_path};
 use crate::table::{self, on_placeholder};
-use crate::{process, sys, working_directory};
+use crate::{process, working_directory};
 
 /// The size of the buffer that `realpath` may be given.
 const PATH_BUFFER_BYTES: usize = 4_096;
@@ -26,7 +27,7 @@ export! {
         if !working_directory::is_inside() || is_inside() {
             return next!(getcwd(out, len));
         }
-        finish(inside(|| deliver(&working_directory::get().ok_or(Errno(libc::ENOENT))?, out, len)))
+        finish(inside(|| deliver(&working_directory::path()?, out, len)))
     }
     fn __getcwd_chk(out: *mut c_char, len: usize, capacity: usize) -> *mut c_char {
         check_capacity(len, capacity);
@@ -95,26 +96,27 @@ pub fn changed(status: c_int) -> c_int {
 }
 
 fn enter(system: &dyn FileSystem, target: &Target) -> Result<c_int> {
-    working_directory::enter(enterable(system, target)?).map(done)
-}
-
-/// The absolute path of `target`, if it can become the working directory.
-pub fn enterable(system: &dyn FileSystem, target: &Target) -> Result<Vec<u8>> {
-    if !sys::is_kind(&system.stat(target)?, libc::S_IFDIR) {
-        return Err(Errno(libc::ENOTDIR));
-    }
-    system.access(target, libc::X_OK.cast_unsigned())?;
-    canonical(system, target)
+    working_directory::enter(system, target).map(done)
 }
 
 /// The text of a link in /proc that the kernel would show as a placeholder or a stand-in.
 fn proc_link(path: Text<'_>) -> Option<Vec<u8>> {
     let path = path.bytes().ok().filter(|path| !is_inside() && !path.starts_with(b"/dev/std"))?;
     if path == b"/proc/self/cwd" {
-        return inside(|| Ok(working_directory::get().map(|path| path.to_vec()))).ok()?;
+        return inside(|| Ok(working_directory::link_text())).ok()?;
     }
     let fd = named_descriptor(path).filter(|fd| table::is_placeholder(*fd))?;
-    inside(|| Ok(table::get(fd).map(|open| open.path().to_vec()))).ok()?
+    inside(|| Ok(table::get(fd).map(|open| path_of(&open)))).ok()?
+}
+
+/// The path of a placeholder. Programs start other paths with that of a directory, so it is current.
+fn path_of(open: &Description) -> Vec<u8> {
+    let current = || process::file_system()?.current_path(&open.target()?);
+    match open.is_directory().then(current) {
+        Some(Ok(path)) => process::absolute(&path),
+        Some(Err(_)) => [open.path(), working_directory::DELETED].concat(),
+        None => open.path().to_vec(),
+    }
 }
 
 /// Stores as much of `text` as fits, without a NUL.

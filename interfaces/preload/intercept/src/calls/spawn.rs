@@ -6,7 +6,7 @@ use std::ffi::CString;
 
 use libc::{c_int, c_void, mode_t};
 
-use super::{descriptors, open, paths};
+use super::{descriptors, open};
 use crate::boundary::{Errno, Result, Text, errno, inside, set_errno};
 use crate::file_system::{FileSystem, Target};
 use crate::locate::{Named, named_descriptor, on_path};
@@ -116,6 +116,18 @@ unsafe fn spawn(
     }
 }
 
+/// The path under which the child finds `target` on the mount. The program has named it `text`.
+fn path_on_mount(system: &dyn FileSystem, target: &Target, text: Text<'_>) -> Result<CString> {
+    let text = text.bytes()?;
+    // The kernel starts at the same directory, but may not know its present parent.
+    let descends =
+        !text.starts_with(b"/") && text.split(|byte| *byte == b'/').all(|it| it != b"..");
+    if target.anchor.is_some() && descends {
+        return sys::c_string(text);
+    }
+    sys::c_string(process::absolute(&system.current_path(target)?))
+}
+
 /// The state of the child after some of its actions.
 struct Child {
     /// The parent's descriptor of the working directory.
@@ -178,7 +190,7 @@ impl Child {
             |_, path| self.leave_to_kernel(path.get().unwrap_or_default().into()),
             |system, target| match system.is_mounted() {
                 // Any program can use a file on the mount.
-                true => Ok(self.leave_to_kernel(sys::c_string(process::absolute(&target.path))?)),
+                true => Ok(self.leave_to_kernel(path_on_mount(system, target, open.path)?)),
                 false => open::open_target(system, target, open.flags | libc::O_CLOEXEC, open.mode),
             },
         );
@@ -199,7 +211,7 @@ impl Child {
         let flags = libc::O_PATH | libc::O_DIRECTORY | libc::O_CLOEXEC;
         self.directory = self.keep(open::open_at(named.directory, named.path, flags, 0))?;
         let for_kernel = |system: &dyn FileSystem, target: &Target| {
-            working_directory::open(&paths::enterable(system, target)?).map(sys::Fd::release)
+            working_directory::open(system, target).map(|(fd, _)| fd.release())
         };
         let fd = match inside(|| Ok(table::verified(self.directory)))? {
             Some(open) => {

@@ -14,4 +14,5 @@ pub mod mpi;
 mod mpi_consistency;
 mod no_loss;
 mod preload;
+mod renamed_directories;
 mod settings;

@@ -96,6 +96,10 @@ END
     same "$(cat listed $first/sub/g local/b/note; ls local/b $second)" $'g\nnew\nhere\nlocal/b:\nnote\n\n'"$second:"$'\nout.dat'
     same "$(ipsctl --json | jq -r '[.proxies[] | .host, .state] | join(" ")')" "n1 running n2 running"
 
+    # The working directory follows a rename.
+    same "$(trace -f proxy.icf -- sh -ec 'cd local/a/sub; mv ../sub ../moved; mkdir ../sub
+        cat g ../moved/g; env pwd -P')" $'new\nnew\n'"$PWD/local/a/moved"
+
     # A link leads to the proxy, although this host has the directory too.
     ln -s local/b link
     trace -f proxy.icf -- sh -c 'echo linked >link/by-link.dat'
