@@ -1,5 +1,6 @@
-//! Serves the calls that bypass the caller's preload library. That library is another client, and may
-//! still buffer the caller's earlier writes. A coherent open recalls them. See invariant 27 (claims).
+//! Serves the renames and links that bypass the caller's preload library. That library is another
+//! client, and may still buffer the caller's earlier writes. If the process were then killed, a file
+//! that it has replaced atomically would be incomplete.
 
 use fuser::Errno;
 
@@ -20,13 +21,10 @@ impl Call {
         if !is_file || !self.has_library().await {
             return Ok(());
         }
-        let file = match self.open_target(self.target.clone(), libc::O_RDONLY, 0).await {
-            Ok((reader, _)) => reader,
-            Err(_) => match self.open_target(self.target.clone(), libc::O_WRONLY, 0).await {
-                Ok((writer, _)) => writer,
-                // The rename or link reports its own error.
-                Err(_) => return Ok(()),
-            },
+        // A writable open could break the claims of a stopped writer, so an unreadable file is not
+        // awaited. The rename or link reports any other error itself.
+        let Ok((file, _)) = self.open_target(self.target.clone(), libc::O_RDONLY, 0).await else {
+            return Ok(());
         };
         file.await_all_writes().await.map_err(errno)
     }

@@ -1,7 +1,9 @@
 //! The buffer as a file system: the calls on names.
 
-use std::ffi::{CStr, CString};
+use std::ffi::{CStr, CString, OsStr};
 use std::ops::Range;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -81,6 +83,26 @@ impl Buffer {
         Ok(())
     }
 
+    /// Fails if the kernel would run an older version of a program that the user may not read. Its sync
+    /// would need a writable open, which could break the claims of a stopped writer.
+    fn check_unreadable(&self, client: &Client, target: &Target) -> Result<()> {
+        // The kernel reports an error of the path itself.
+        let Ok(Entry { attributes, .. }) = lookup(client, target) else { return Ok(()) };
+        let path = [self.root(), &self.current_path(target)?].concat();
+        let is_current = std::fs::metadata(OsStr::from_bytes(&path)).is_ok_and(|backing| {
+            let mtime_ns = backing.mtime().saturating_mul(1_000_000_000) + backing.mtime_nsec();
+            (backing.len(), mtime_ns) == (attributes.size, attributes.mtime_ns)
+        });
+        if is_current || attributes.mode & 0o111 == 0 {
+            return Ok(());
+        }
+        log::error(&format!(
+            "cannot run '{}': it has unsynced data and is not readable; use bbctl sync first",
+            path.escape_ascii()
+        ));
+        Err(Errno(libc::EACCES))
+    }
+
     /// Opens a directory, or any file with `O_PATH`.
     fn open_without_data(&self, target: &Target, flags: c_int) -> Result<Opened> {
         let client = self.client()?;
@@ -151,12 +173,13 @@ impl FileSystem for Buffer {
 
     fn expose(&self, target: &Target) -> Result<()> {
         let client = self.client()?;
-        let opened = client
-            .open(&target.path, libc::O_RDONLY, 0)
-            .or_else(|_| client.open(&target.path, libc::O_WRONLY, 0));
-        let file = match opened.map_err(errno) {
+        let opened = Position::resolved(&client, target).and_then(|position| {
+            client.open_at(position.place(), libc::O_RDONLY, 0).map_err(errno)
+        });
+        let (file, _) = match opened {
             // The kernel reports these itself.
-            Err(Errno(libc::ENOENT | libc::ENOTDIR | libc::EISDIR | libc::EACCES)) => return Ok(()),
+            Err(Errno(libc::ENOENT | libc::ENOTDIR | libc::EISDIR)) => return Ok(()),
+            Err(Errno(libc::EACCES)) => return self.check_unreadable(&client, target),
             opened => opened?,
         };
         let held = file.fragment_statistics().map_err(errno)?.bytes.unwrap_or_default();

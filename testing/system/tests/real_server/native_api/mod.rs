@@ -16,3 +16,4 @@ mod no_loss;
 mod preload;
 mod renamed_directories;
 mod settings;
+mod stopped_writer;
