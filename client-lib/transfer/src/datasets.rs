@@ -157,7 +157,12 @@ async fn older_files(queue: &Queue<'_>, dataset: &Dataset, start_ns: i64) -> Res
         _ => return Ok(Vec::new()),
     };
     let (session, is_local) = (&cluster.session, dataset.endpoint.store == Store::Directory);
-    let local = LocalTree { threads: &session.threads, dereference: false, is_sorted: false };
+    let local = LocalTree {
+        threads: &session.threads,
+        dereference: false,
+        is_sorted: false,
+        refuses_backing: false,
+    };
     let mut entries = if is_local {
         tree::local(Walk::new(local, &root.0))
     } else {

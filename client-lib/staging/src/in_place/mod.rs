@@ -330,7 +330,8 @@ impl Copy<'_> {
         match source {
             Location::Buffer(path) => tree::walk_buffer(self.session, path, true),
             Location::Local(_) => tree::local(Walk::new(
-                LocalTree { threads, dereference, is_sorted: true },
+                // With -L, the policy finds the current version of each entry.
+                LocalTree { threads, dereference, is_sorted: true, refuses_backing: !dereference },
                 source.as_bytes(),
             )),
         }

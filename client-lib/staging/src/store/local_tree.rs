@@ -13,6 +13,7 @@ use bb_runtime::ThreadPool;
 use super::location::{display_local, join};
 use super::shortcut::Shortcut;
 use crate::error::Error;
+use crate::paths::mounts::is_buffered;
 
 /// Reads directories on a thread pool.
 pub struct LocalTree<'a> {
@@ -22,6 +23,9 @@ pub struct LocalTree<'a> {
     pub dereference: bool,
     /// Whether names are listed in byte order. That takes memory for all names of a directory.
     pub is_sorted: bool,
+    /// Whether the listing of a backing directory below the root fails with `EXDEV`. Its files lack
+    /// their unsynced data, and the newest names of a write-back tree are missing.
+    pub refuses_backing: bool,
 }
 
 /// A directory that is being listed.
@@ -31,6 +35,7 @@ pub struct Directory {
     /// With `dereference`, the device and inode numbers from the root down to this directory.
     lineage: Vec<(u64, u64)>,
     is_sorted: bool,
+    refuses_backing: bool,
     /// The remaining names, from the first read on.
     names: Option<Names>,
     is_done: bool,
@@ -60,6 +65,11 @@ impl Directory {
         if self.lineage.split_last().is_some_and(|(own, above)| above.contains(own)) {
             let why = format!("'{}' leads back to itself", display_local(as_path(&self.path)));
             return Err(Error::new(libc::ELOOP, why).at(&self.path));
+        }
+        if self.refuses_backing && is_buffered(self.shortcut.path()) {
+            let why = "it is the backing directory of a buffer, which may have unsynced data of it; \
+                       copy it as a source of its own";
+            return Err(Error::new(libc::EXDEV, why).cannot("read", &self.path));
         }
         let failed = |error| Error::from(error).cannot("open directory", &self.path);
         let entries = fs::read_dir(self.shortcut.path()).map_err(failed)?;
@@ -110,8 +120,15 @@ impl Source for LocalTree<'_> {
         };
         let attributes = directory.attributes.as_ref().filter(|_| self.dereference);
         lineage.extend(attributes.map(|of| (of.dev(), of.ino())));
-        let (path, is_sorted) = (directory.path.clone(), self.is_sorted);
-        Some(Directory { path, shortcut, lineage, is_sorted, names: None, is_done: false })
+        Some(Directory {
+            path: directory.path.clone(),
+            shortcut,
+            lineage,
+            is_sorted: self.is_sorted,
+            refuses_backing: self.refuses_backing && parent.is_some(),
+            names: None,
+            is_done: false,
+        })
     }
 
     async fn read(

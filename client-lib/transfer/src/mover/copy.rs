@@ -122,7 +122,7 @@ impl<'a> Job<'a> {
         let (scratch, failures) = (attempt.scratch()?, attempt.failures());
         let direct = program::direct_path(&rest[0], &self.source);
         let input = match direct.filter(|_| index == 0 && self.ranges.is_empty()) {
-            Some(path) => path,
+            Some(path) => self.source.check_direct_read(attempt).await.map(|()| path)?,
             None => {
                 let path = scratch.path().join(program::file_name(&self.source));
                 let place = Place::File(FileName::local(attempt, path.clone()));

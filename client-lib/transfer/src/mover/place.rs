@@ -145,6 +145,11 @@ impl Place {
 
     /// Walks the tree, with the temporary files of transfers. Only the root may be a followed link.
     pub fn walk_all<'a>(&'a self, attempt: &'a Attempt<'_>) -> Items<'a> {
+        self.steps(attempt, false)
+    }
+
+    /// See [`LocalTree::refuses_backing`].
+    fn steps<'a>(&'a self, attempt: &'a Attempt<'_>, refuses_backing: bool) -> Items<'a> {
         let file = match self {
             Self::Object(object) => return object.walk(attempt),
             Self::File(file) => file,
@@ -155,7 +160,7 @@ impl Place {
             Location::Local(_) => {
                 let threads = &session.threads;
                 tree::local(Walk::new(
-                    LocalTree { threads, dereference: false, is_sorted: false },
+                    LocalTree { threads, dereference: false, is_sorted: false, refuses_backing },
                     root,
                 ))
             }
@@ -169,7 +174,7 @@ impl Place {
         entries.map(move |entry| entry.map(item)).boxed_local()
     }
 
-    /// Walks the user's files until the attempt stops.
+    /// Walks the user's files until the attempt stops. A backing directory in a local tree is an error.
     pub fn walk<'a>(&'a self, attempt: &'a Attempt<'_>) -> Items<'a> {
         let is_wanted = |item: &Result<Item>| match item {
             Ok(item) => !is_temporary(&item.relative),
@@ -183,8 +188,21 @@ impl Place {
             }
         };
         let items =
-            self.walk_all(attempt).take_while(|_| std::future::ready(!attempt.is_stopped()));
+            self.steps(attempt, true).take_while(|_| std::future::ready(!attempt.is_stopped()));
         items.filter(move |item| std::future::ready(is_wanted(item))).boxed_local()
+    }
+
+    /// Fails if a local tree contains a backing directory, whose unsynced data a program would miss.
+    pub async fn check_direct_read(&self, attempt: &Attempt<'_>) -> Result<()> {
+        if let Self::File(FileName { at: Location::Local(_), .. }) = self {
+            let mut items = self.walk(attempt);
+            while let Some(item) = items.next().await {
+                if item.as_ref().is_err_and(|why| why.errno() == Some(libc::EXDEV)) {
+                    return item.map(drop);
+                }
+            }
+        }
+        Ok(())
     }
 
     /// The extended attributes. An object has none.

@@ -147,7 +147,12 @@ fn expand(text: &[u8]) -> Result<Vec<PathBuf>, CommandError> {
 impl Tree for Local {
     fn walk(&self, root: &[u8], follows_links: bool) -> Entries<'_> {
         let walk = Walk::new(
-            LocalTree { threads: &self.threads, dereference: false, is_sorted: true },
+            LocalTree {
+                threads: &self.threads,
+                dereference: false,
+                is_sorted: true,
+                refuses_backing: false,
+            },
             root,
         );
         let target = |link: Vec<u8>| ready(self.target(&link));

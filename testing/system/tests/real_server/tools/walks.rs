@@ -2,12 +2,14 @@
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, symlink};
+use std::process::Command;
 
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 
 use super::{assert_exits, object};
 use crate::support::TestCluster;
 use crate::support::cluster::single;
+use crate::support::mount::output_of;
 
 /// More than a batch of `cp` or `rm`. FIFOs fill the batches, and cost no time to copy.
 const FIFOS: u64 = 4_200;
@@ -84,4 +86,25 @@ fn real_cp_reads_a_backing_path_through_its_buffer_or_fails() {
     cluster.bbctl_ok(&["tree", "write-back", "bb:/tree"]);
     let tree = cluster.bfs().join("tree").display().to_string();
     assert_exits(&cluster.bbctl(&["cp", "-rL", &tree, "bb:/new"]), 1, "write-back tree");
+}
+
+#[test]
+fn real_cp_refuses_a_backing_directory_inside_a_local_source() {
+    let (cluster, other) = (TestCluster::started(single(64)), TestCluster::started(single(64)));
+    let (input, above) = (cluster.path("input"), cluster.path("above"));
+    fs::write(&input, "unsynced").expect("a file");
+    cluster.bbctl_ok(&["cp", input.to_str().expect("UTF-8"), "bb:/result"]);
+    let inner = above.join("deep/bfs");
+    fs::create_dir_all(&inner).expect("a directory");
+    fs::write(above.join("plain"), "plain").expect("a file");
+    let mut bind = Command::new("mount");
+    output_of(bind.arg("--bind").arg(cluster.bfs()).arg(&inner));
+    let arguments = ["cp", "-r", above.to_str().expect("UTF-8"), "bb:/copy"];
+    let outputs = [&cluster, &other].map(|target| target.bbctl(&arguments));
+    output_of(Command::new("umount").arg(&inner));
+    for (target, output) in [&cluster, &other].into_iter().zip(outputs) {
+        assert_exits(&output, 1, "deep/bfs': it is the backing directory of a buffer");
+        assert_eq!(target.bbctl_ok(&["cat", "bb:/copy/plain"]), "plain");
+        assert_eq!(target.bbctl_ok(&["ls", "bb:/copy/deep/bfs"]), "");
+    }
 }

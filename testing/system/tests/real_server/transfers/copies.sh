@@ -215,3 +215,20 @@ peak_for() {
 }
 
 many_files() { (($(peak_for 60000) < $(peak_for 6000) * 3 / 2)); }
+
+# A pin keeps the file unsynced.
+backing_inside_the_source() {
+    mkdir -p project/results
+    echo plain >project/plain
+    bbctl adhoc start --memory 320MiB --backing project/results
+    BB_INSTANCE=default bbctl cp - bb:/answer </dev/null
+    BB_INSTANCE=default bbctl pin bb:/answer
+    echo 42 | BB_INSTANCE=default bbctl cp - bb:/answer
+    fails 1 "results': it is the backing directory" transfer ./project ./copy
+    same "$(find copy -type f)" copy/plain
+    fails 1 'it is the backing directory' transfer --in-situ 'tar -C {dataset} -cf - .' ./project ./project.tar
+    transfer ./project/results ./named
+    same "$(cat named/answer)" 42
+    [[ ! -s project/results/answer && ! -e project.tar ]]
+    bbctl adhoc stop
+}

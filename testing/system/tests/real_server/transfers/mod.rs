@@ -113,6 +113,12 @@ fn real_transfers_keep_attributes_and_notice_changed_sources() {
 }
 
 #[test]
+fn real_transfer_refuses_a_backing_directory_inside_a_local_source() {
+    let Some(site) = Site::start(1, true) else { return };
+    site.run("backing_inside_the_source");
+}
+
+#[test]
 fn real_transfers_reach_other_hosts_and_read_once() {
     let Some(site) = Site::start(1, true) else { return };
     site.run("broadcast; between_hosts; missing_mover");
