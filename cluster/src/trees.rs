@@ -290,6 +290,12 @@ impl Annex {
         self.trees.iter().find(|tree| tree.contains(path))
     }
 
+    /// True in a scratch instance, which is one write-back tree and never syncs by age.
+    pub fn is_scratch(&self) -> bool {
+        let is_whole = |tree: &Tree| tree.path == b"/" && tree.write_back.is_some();
+        self.sync_age_seconds() < 0 && self.trees.iter().any(is_whole)
+    }
+
     /// The trees of which `directory` is the root or an ancestor.
     pub fn trees_through(&self, directory: Fid) -> impl Iterator<Item = &Tree> {
         self.trees.iter().filter(move |tree| tree.fids.contains(&directory.into()))

@@ -45,7 +45,7 @@ impl Instance {
     fn start(&self, size: u64) -> Result<Value, String> {
         let mib = (size >> 20) * 5 / 4 + 512;
         self.call(&format!(
-            "start --name=bench --hosts=localhost --servers={SERVERS} --geometry=2+1 --time-limit=1h --memory={mib}MiB"
+            "start --scratch --name=bench --hosts=localhost --servers={SERVERS} --geometry=2+1 --time-limit=1h --memory={mib}MiB"
         ))
     }
 

@@ -110,6 +110,8 @@ impl Storage {
             || std::env::var_os("SLURM_JOB_NODELIST").is_some();
         let server = Server::default();
         let command = server.command("adhoc start").option("name", &self.name);
+        // ADMIRE saves only the declared outputs, also if the mount point exists.
+        let command = command.flag("scratch", !options.contains_key("backing"));
         let limit = (*walltime_minutes > 0).then(|| format!("{walltime_minutes}m"));
         let command = with_servers(command.optional("time-limit", limit), &nodes, names_hosts);
         options.iter().fold(command, |it, (name, value)| it.option(name, value)).run()

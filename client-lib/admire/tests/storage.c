@@ -148,7 +148,7 @@ static void existing(void)
           ADM_ENOENT);
     CHECK(ADM_register_adhoc_storage(server, "old", ADM_ADHOC_STORAGE_DATACLAY, with, NULL, &it) ==
           ADM_EADHOC_TYPE_UNSUPPORTED);
-    SH("bbctl adhoc start --name old --memory 320MiB --mount-point /old; echo early >early");
+    SH("bbctl adhoc start --scratch --name old --memory 320MiB --mount-point /old; echo early >early");
 
     ADM_adhoc_storage_t clash = storage("old", context(ADM_ADHOC_MODE_SEPARATE_NEW, 0, false), 1);
     CHECK(ADM_deploy_adhoc_storage(server, clash, NULL) == ADM_EEXISTS);

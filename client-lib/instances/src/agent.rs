@@ -126,6 +126,9 @@ impl Agent {
                 shown(&self.instance.path)
             )));
         }
+        if let Some(backing) = &self.state.spec.backing {
+            self.instance.check_claim(backing)?;
+        }
         let server = Server::new(&self.instance, &self.state, self.slot)?;
         self.member.address = server.address.to_string();
         for name in &self.state.spec.verbs_interfaces {

@@ -6,7 +6,7 @@
 //! | `owners.lock` | shared by the processes to which the instance is attached |
 //! | `key`, `client.conf` | the cluster key, and the clients' settings |
 //! | `has-transfers` | exists once a transfer was queued in the instance |
-//! | `names/` | without a backing directory: the servers' lock files, and the files that a user syncs |
+//! | `names/` | in a scratch instance: the servers' lock files |
 //! | `slots/N.{json,lock,conf,log}` | an agent's [`Member`] and lock; its server's settings and messages |
 
 use std::fs::{self, DirBuilder, File};
@@ -226,6 +226,22 @@ impl Instance {
         }
         std::os::unix::fs::symlink(&self.path, private.join("instance"))
             .map_err(cannot("write", &private))
+    }
+
+    /// Fails unless this host sees the directory that [`Self::claim`] has reserved. On a disk of
+    /// its own, a server would save files where the user does not look for them.
+    pub(crate) fn check_claim(&self, backing: &Path) -> Result<()> {
+        let private = backing.join(PRIVATE);
+        // As in `read_fresh`.
+        let _ = File::open(backing).and_then(|_| File::open(&private));
+        if fs::read_link(private.join("instance")).is_ok_and(|path| path == self.path) {
+            return Ok(());
+        }
+        Err(invalid(format!(
+            "this host does not share the backing directory {}; choose one on a shared file \
+             system with --backing, or start with --scratch",
+            shown(backing)
+        )))
     }
 
     /// Removes all files of the instance. The renames free the names at once, although a network

@@ -44,10 +44,7 @@ pub fn duty(state: &State, slot: u32, seen: Observed) -> Duty {
     } else if has_passed(seen.terminated_at, GRACE_SECONDS) && !state.spec.outlasts_sigterm {
         if can_be_spared { Duty::Exit } else { Duty::End }
     } else if state.needs_sync()
-        && (state.spec.syncs_continuously
-            || !can_be_spared
-            || is_near(state.deadline)
-            || is_near(state.job_end))
+        && (!can_be_spared || is_near(state.deadline) || is_near(state.job_end))
     {
         Duty::SyncEarly
     } else {

@@ -5,7 +5,7 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `options`, `hosts`, `sizes` | the options, and what follows from them |
+//! | `options`, `backing`, `hosts`, `sizes` | the options, and what follows from them |
 //! | `state`, `directory`, `lock` | the files of an instance |
 //! | `start`, `run`, `resize`, `end`, `status` | the life of an instance |
 //! | `launch`, `process`, `programs` | starting agents through srun, ssh or mpirun |
@@ -15,6 +15,7 @@
 
 pub mod admin;
 pub mod agent;
+mod backing;
 mod cluster;
 pub mod directory;
 mod duty;

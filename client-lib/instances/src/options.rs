@@ -18,7 +18,7 @@ pub struct Start {
     /// The instance's name [default: a unique one for `run`; job-ID in a Slurm job; "default"]
     #[arg(long, value_parser = parse_name)]
     pub name: Option<String>,
-    /// The directory at which the preload library shows the instance; it need not exist
+    /// The directory at which programs find the instance; if it exists, it is the default --backing
     #[arg(long, value_name = "DIRECTORY")]
     pub mount_point: Option<PathBuf>,
     /// The options of a new instance.
@@ -47,9 +47,12 @@ pub struct Shape {
     /// Data and parity blocks; the data survives the loss of K servers [default: 1+0]
     #[arg(long, value_name = "N+K", value_parser = parse_geometry)]
     pub geometry: Option<Geometry>,
-    /// Buffer this shared directory, and sync to it before the instance ends
+    /// Buffer this shared directory, and save all files in it [default: an existing --mount-point]
     #[arg(long, value_name = "DIRECTORY")]
     pub backing: Option<PathBuf>,
+    /// Save nothing: all files are discarded when the instance ends, and a sync fails
+    #[arg(long, conflicts_with = "backing")]
+    pub scratch: bool,
     /// Where new data goes [default: spread]
     #[arg(long, value_enum, ignore_case = true)]
     pub placement: Option<Placement>,
@@ -65,9 +68,6 @@ pub struct Shape {
     /// Keep the job's other steps off the servers' nodes
     #[arg(long, hide = true)]
     pub dedicated: bool,
-    /// Sync all the time, as a proxy does
-    #[arg(long, hide = true, requires = "backing")]
-    pub continuous: bool,
 }
 
 /// The servers of an instance.

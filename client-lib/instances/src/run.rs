@@ -31,7 +31,7 @@ pub fn run(
 ) -> Result<u8> {
     if let Some(name) = start.name.as_ref().filter(|_| start.shape == Shape::default()) {
         let instance = Instance::find(Some(name))
-            .map_err(|error| format!("{error}. To start it, add an option such as --memory"))?;
+            .map_err(|error| format!("{error}. To start it, add --backing or --scratch"))?;
         if instance.state()?.phase != Phase::Running {
             return Err(invalid(format!("instance {name} is starting or stopping")));
         }
@@ -67,19 +67,12 @@ pub fn run(
     if instance.state().is_ok_and(|state| state.id != id) {
         return Ok(status);
     }
-    if status != 0 && start.shape.backing.is_none() {
+    if status != 0 && start.shape.scratch {
         status::warn_of_full_metadata(&instance, options);
     }
-    let unsaved = start.shape.backing.is_none().then(|| status::buffered_bytes(&instance, options));
     let is_saved = end::stop(&instance, false, options, transfers)
         .map_err(|why| events::listener().failure(why))
         .is_ok();
-    if let Some(bytes @ 1..) = unsaved.filter(|_| is_saved) {
-        events::warning(format!(
-            "the instance has ended, and its {} of files with it; give --backing to keep them",
-            bb_staging::text::bytes(bytes)
-        ));
-    }
     Ok(if status == 0 && !is_saved { NOT_SAVED } else { status })
 }
 

@@ -158,6 +158,9 @@ impl Server {
             });
             if spec.backing.is_none() {
                 cluster["sync_threshold"] = "never".into();
+            } else if spec.parity == 0 {
+                // The loss of any server, or of the job, would take the only copy of unsynced data.
+                cluster["sync_threshold"] = 0.into();
             }
         }
         let mut config = json!({

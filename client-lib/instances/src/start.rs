@@ -18,7 +18,7 @@ use crate::lock::Lock;
 use crate::options::{Launcher, Placement, Shape, Start};
 use crate::sizes::{MEMORY_BYTES_MIN, STORE_BYTES_MIN, Sizes};
 use crate::state::{Phase, Spec, State};
-use crate::{end, hosts, process};
+use crate::{backing, end, hosts, process};
 
 const MEMORY_BYTES_DEFAULT: u64 = 1 << 30;
 
@@ -85,7 +85,7 @@ pub fn named(hosts: Vec<String>) -> Vec<String> {
 fn file_replicas(shape: &Shape, memory_bytes: u64) -> Result<u64> {
     let (files, parity) = (shape.files.unwrap_or(0), shape.geometry.map_or(0, |it| it.parity()));
     // Without a backing directory, the servers also hold the names, which take a third more.
-    let thirds = if shape.backing.is_some() { 3 } else { 4 };
+    let thirds = if shape.scratch { 4 } else { 3 };
     let replicas = (u64::from(files) * thirds).div_ceil(3) * (1 + parity as u64);
     let sizes = match shape.directory {
         Some(_) => Sizes::on_disk(memory_bytes, STORE_BYTES_MIN, replicas),
@@ -113,9 +113,6 @@ pub fn check_sizes(shape: &Shape) -> Result<()> {
 fn spec(start: &Start, interfaces: Option<&Interfaces>) -> Result<Spec> {
     let shape = &start.shape;
     check_sizes(shape)?;
-    let existing = |path: &Path| {
-        absolute(&path.read_dir().and(path.canonicalize()).map_err(cannot("buffer", path))?)
-    };
     let interface = interfaces.and_then(|all| all.first());
     let config = Config::load(&Overrides::new());
     let has_encryption =
@@ -145,7 +142,7 @@ fn spec(start: &Start, interfaces: Option<&Interfaces>) -> Result<Spec> {
         capacity_bytes: shape.capacity,
         data: shape.geometry.map_or(1, |geometry| geometry.data()),
         parity: shape.geometry.map_or(0, |geometry| geometry.parity()),
-        backing: shape.backing.as_deref().map(existing).transpose()?,
+        backing: backing::choose(start)?.as_deref().map(absolute).transpose()?,
         mount_point: start.mount_point.as_deref().map(absolute).transpose()?,
         placement: shape.placement.unwrap_or_default(),
         rebalances: shape.placement != Some(Placement::Local),
@@ -158,7 +155,6 @@ fn spec(start: &Start, interfaces: Option<&Interfaces>) -> Result<Spec> {
             .collect(),
         outlasts_sigterm: shape.in_hooks,
         is_dedicated: shape.dedicated,
-        syncs_continuously: shape.continuous,
         encrypts,
         verbs_interfaces,
         verbs_settings,

@@ -22,6 +22,7 @@ pub struct Spec {
     pub file_replicas: u64,
     pub data: usize,
     pub parity: usize,
+    /// `None` in a scratch instance.
     pub backing: Option<PathBuf>,
     pub mount_point: Option<PathBuf>,
     pub placement: Placement,
@@ -44,9 +45,6 @@ pub struct Spec {
     /// True if the step of srun takes the CPUs of its nodes.
     #[serde(default)]
     pub is_dedicated: bool,
-    /// The servers sync all the time, not only near the end.
-    #[serde(default)]
-    pub syncs_continuously: bool,
     /// TCP connections must be encrypted.
     #[serde(default)]
     pub encrypts: bool,

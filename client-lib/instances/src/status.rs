@@ -108,11 +108,3 @@ pub fn warn_of_full_metadata(instance: &Instance, options: &ConnectOptions) {
         );
     }
 }
-
-/// The file data in an instance, or 0 if its servers do not reply.
-pub(crate) fn buffered_bytes(instance: &Instance, options: &ConnectOptions) -> u64 {
-    let view = || Cluster::new(instance, &instance.state().ok()?, options).ok()?.view().ok();
-    let reports = view().map(|view| view.reports).unwrap_or_default();
-    let statuses = reports.iter().flat_map(|report| &report.status);
-    statuses.map(|status| status.bytes.dirty + status.bytes.pending + status.bytes.clean).sum()
-}

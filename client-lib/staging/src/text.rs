@@ -5,6 +5,7 @@ use std::path::Path;
 
 pub use bb_health::text::{bytes, counted, line, path};
 use bb_proto::meta::IDENTITY_DETAIL;
+use bb_proto::write_back::SCRATCH_DETAIL;
 
 /// The strerror(3) text for `errno`.
 pub fn errno_text(errno: i32) -> String {
@@ -43,6 +44,7 @@ pub fn client_error(error: &bb_client::Error) -> String {
         bb_client::Error::Errno { errno, detail } if detail.starts_with(IDENTITY_DETAIL) => {
             format!("{} ({})", errno_text(*errno), line(detail))
         }
+        bb_client::Error::Errno { detail, .. } if detail == SCRATCH_DETAIL => detail.clone(),
         bb_client::Error::Errno { errno, .. } => errno_text(*errno),
         other => other.to_string(),
     }

@@ -12,6 +12,9 @@ pub const HANDLE_TYPE: i32 = i32::from_be_bytes(*b"BBWT");
 pub const DEFERRED_BYTES_MAX: usize = 16 << 10;
 /// The longest name in a tree, in bytes.
 pub const NAME_BYTES_MAX: usize = 255;
+/// The detail of the `EOPNOTSUPP` with which a scratch instance refuses a sync.
+pub const SCRATCH_DETAIL: &str =
+    "the instance was started with --scratch and has no backing directory; copy the data out";
 
 /// The handle of an inode that is not the root of its tree. The layout is part of the format.
 pub fn synthetic_handle(bfs: &[u8], tree: u64, inode: u64) -> BfsHandle {

@@ -155,7 +155,7 @@ pub enum Command {
     /// ~/.local/state/burstbay. All its hosts must share that directory. --net-if selects the
     /// servers' interfaces, such as ib0-verbs or eth0-tcp. The default of --timeout is 120.
     #[command(subcommand)]
-    #[command(after_help = example("adhoc run --memory 4GiB --backing ./results --mount-point /bb -- ./simulation"))]
+    #[command(after_help = example("adhoc run --memory 4GiB --mount-point ./results -- ./simulation"))]
     Adhoc(Box<crate::adhoc::arguments::AdhocCommand>),
     /// Run a program, and record what it and its children do with their files.
     ///

@@ -14,7 +14,6 @@ import multiprocessing.util
 import os
 import threading
 import time
-import warnings
 from collections.abc import Generator
 from typing import Any, Generic, TypeVar
 
@@ -107,9 +106,6 @@ def _counts(running: _native.Operation, seconds: float) -> dict[str, int] | OSEr
     failed = counts.pop("failed", 0)
     if counts.pop("cancelled", 0):
         return OSError(errno.ECANCELED, "the operation was cancelled")
-    if counts.pop("lacks_backing", 0):
-        why = "the instance has no backing directory, so the data still ends with it"
-        warnings.warn(why, RuntimeWarning, stacklevel=2)
     if not failures:
         return counts
     for other in failures[1:]:

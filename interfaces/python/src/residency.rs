@@ -131,11 +131,7 @@ async fn run(
             ..residency::Task::new(residency)
         };
         let done = task.run(session, &paths).await;
-        counts.extend([
-            ("files", done.files),
-            ("bytes", done.bytes),
-            ("lacks_backing", done.synced.published.lacks_backing.into()),
-        ]);
+        counts.extend([("files", done.files), ("bytes", done.bytes)]);
     } else {
         let census = Census { session, stop: stop.clone(), counts: RefCell::default() };
         residency::apply(&paths, &census).await;

@@ -1,5 +1,6 @@
 """Runs the table of docs/reference/paths.md through every command and library."""
 
+import errno
 import itertools
 import os
 import pathlib
@@ -13,6 +14,7 @@ import burstbay
 
 MANUAL = pathlib.Path(__file__).resolve().parents[3] / "docs/reference/paths.md"
 BBCTL = shutil.which("bbctl")
+SCRATCH = ["--scratch", "--memory=320MiB", "--time-limit=10m"]
 NUMBERS = itertools.count()
 READ_IN_C = """import ctypes, sys
 library = ctypes.CDLL(sys.argv[1])
@@ -46,6 +48,8 @@ def places(request, tmp_path, monkeypatch):
         subprocess.run(start, check=True)
         request.addfinalizer(lambda: subprocess.run([BBCTL, "adhoc", "stop"], check=True))
         monkeypatch.setenv("BB_INSTANCE", "default")
+        # Only unsynced data tells a direct read from one through the buffer.
+        subprocess.run(["bbadm", "cluster", "set", "sync-threshold", "50"], check=True)
     subprocess.run(["bbfs", mount], check=True)
     request.addfinalizer(lambda: subprocess.run(["umount", "--lazy", mount], check=True))
     (tmp_path / "bfs").symlink_to(bfs)
@@ -112,7 +116,7 @@ def test_each_path_means_what_the_manual_says(places, monkeypatch):
 def test_process_follows_an_instance_that_restarts(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
     fs = burstbay.FileSystem(instance="again")
-    start = [BBCTL, "adhoc", "start", "--name=again", "--memory=320MiB", "--time-limit=10m"]
+    start = [BBCTL, "adhoc", "start", "--name=again", *SCRATCH]
     for name in ["/first", "/second"]:
         subprocess.run(start, check=True)
         try:
@@ -122,9 +126,23 @@ def test_process_follows_an_instance_that_restarts(tmp_path, monkeypatch):
             subprocess.run([BBCTL, "adhoc", "stop", "again"], check=True)
 
 
+def test_sync_fails_in_a_scratch_instance(tmp_path, monkeypatch):
+    monkeypatch.setenv("BB_INSTANCE_HOME", str(tmp_path))
+    subprocess.run([BBCTL, "adhoc", "start", "--name=lost", *SCRATCH], check=True)
+    try:
+        fs = burstbay.FileSystem(instance="lost")
+        fs.pipe("/file", b"data")
+        for path in ["/file", "/"]:
+            with pytest.raises(OSError, match="--scratch") as raised:
+                fs.sync(path).wait()
+            assert raised.value.errno == errno.EOPNOTSUPP
+    finally:
+        subprocess.run([BBCTL, "adhoc", "stop", "lost"], check=True)
+
+
 def test_new_key_of_an_instance_is_noticed_by_the_next_call(tmp_path, monkeypatch):
     monkeypatch.setenv("BB_INSTANCE_HOME", str(tmp_path))
-    start = [BBCTL, "adhoc", "start", "--name=quick", "--memory=320MiB", "--time-limit=10m"]
+    start = [BBCTL, "adhoc", "start", "--name=quick", *SCRATCH]
     subprocess.run(start, check=True)
     key, new, old = tmp_path / "quick/key", tmp_path / "new", tmp_path / "old"
     os.link(key, old)

@@ -8,6 +8,7 @@
 
 use bb_mutants::Mutant;
 use bb_proto::meta::{Credentials, IDENTITY_DETAIL, OVERFLOW_ID};
+use bb_proto::write_back::SCRATCH_DETAIL;
 use bb_proto::{Capability, Code, Failure, Fid, Permission, PgId, Rights, ServiceClass};
 use bb_transport::{Incoming, Peer, Role};
 
@@ -420,6 +421,17 @@ pub fn is_handle_authentic(
 /// is needed.
 pub fn group_permission(shared: &Shared, pg: PgId, fid: Fid, user: Option<u32>) -> Permission {
     Some(shared.security()?.signer().sign_group(pg, fid, user?))
+}
+
+/// Checks that a requested sync, publication or flush can save data.
+///
+/// # Errors
+/// `EOPNOTSUPP` in a scratch instance, whose backing file system ends with it.
+pub fn check_sync(shared: &Shared) -> Result<(), Failure> {
+    if shared.annex().is_scratch() {
+        return Err(Failure::errno(libc::EOPNOTSUPP, SCRATCH_DETAIL));
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_context::authorize::{check_operation, operation_owner};
+use bb_context::authorize::{check_operation, check_sync, operation_owner};
 use bb_files::FileContext;
 use bb_files::viewer::Viewer;
 use bb_partition::Partition;
@@ -83,6 +83,9 @@ impl ResidencyService {
         let force = Force::from_number(message.force);
         let force = force.ok_or_else(|| invalid("the force mode must be 0, 1 or 2"))?;
         let force = authorize(&self.ctx.shared, &capability, residency, force, &request.peer)?;
+        if residency == Kind::Sync {
+            check_sync(&self.ctx.shared)?;
+        }
         let owner = operation_owner(&self.ctx.shared, message.uid, &request.peer)?;
         if self.file_ctx.partition_of(capability.fid, RegionIndex(0)) != partition.id() {
             return Err(invalid("the file belongs to another partition"));

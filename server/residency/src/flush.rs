@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_context::authorize::check_node_command;
+use bb_context::authorize::{check_node_command, check_sync};
 use bb_partition::Partition;
 use bb_partition::file::FileRecord;
 use bb_partition::region::mutation::Range;
@@ -58,6 +58,7 @@ impl ResidencyService {
         let caller = request.peer.proven.map(|user| user.uid);
         if self.flushes.find(id, caller).is_none() {
             check_node_command(&self.ctx.shared, &request.peer, "flush the buffer").await?;
+            check_sync(&self.ctx.shared)?;
         }
         let run = self.flushes.find(id, caller).unwrap_or_else(|| self.start_flush(id, caller));
         Ok(Response::body(encode(&*run.progress.borrow())))

@@ -19,17 +19,17 @@ submit() { sbatch --parsable --nodes=4 --output=job.log "${@:2}" --wrap="exec ba
 in_job() { submit "$1" --wait || { cat job.log >&2 && return 1; }; }
 
 bad_hosts() {
-    fails 1 'on 192.0.2.9: ' bbctl adhoc start --hosts bb1,192.0.2.9,bb3
+    fails 1 'on 192.0.2.9: ' bbctl adhoc start --scratch --hosts bb1,192.0.2.9,bb3
     await hosts_are_clean
     ssh bb3 touch /var/tmp/blocked
-    fails 1 'on bb3: ' bbctl adhoc start --hostfile hosts --directory /var/tmp/blocked --capacity 64MiB
+    fails 1 'on bb3: ' bbctl adhoc start --scratch --hostfile hosts --directory /var/tmp/blocked --capacity 64MiB
     await hosts_are_clean
 }
 
 sent_mib() { ip -json -stats link show eth0 | jq '.[0].stats64.tx.bytes / 1048576 | floor'; }
 
 local_placement() {
-    bbctl adhoc start --name near --hostfile hosts --placement local --mount-point /bb
+    bbctl adhoc start --scratch --name near --hostfile hosts --placement local --mount-point /bb
     local before
     before=$(sent_mib)
     bbctl adhoc run --name near -- cp data /bb
@@ -78,7 +78,7 @@ proxies() {
 }
 
 first_job() {
-    bbctl adhoc start --name kept --launcher "$1"
+    bbctl adhoc start --scratch --name kept --launcher "$1"
     BB_INSTANCE=kept bbctl cp data bb:/data
     touch ready
     [[ $1 == ssh ]] || await hosts_are_clean
@@ -104,7 +104,7 @@ two_jobs() {
 newest_has_written() { (($(status '.servers[3].written_bytes' elastic) > 0)); }
 
 elastic() {
-    bbctl adhoc start --name elastic --hostfile hosts
+    bbctl adhoc start --scratch --name elastic --hostfile hosts
     start_load elastic
     bbctl adhoc resize elastic --hosts 'bb[1-4]'
     await newest_has_written
@@ -116,12 +116,12 @@ elastic() {
 }
 
 killed() {
-    fails 137 '' bbctl adhoc run --hostfile hosts --launcher "$1" -- sh -c 'kill -KILL $PPID'
+    fails 137 '' bbctl adhoc run --scratch --hostfile hosts --launcher "$1" -- sh -c 'kill -KILL $PPID'
     await hosts_are_clean
 }
 
 one_line() {
-    bbctl adhoc run --memory 1GiB --mount-point /bb -- sh -ec '
+    bbctl adhoc run --scratch --memory 1GiB --mount-point /bb -- sh -ec '
         squeue --steps | grep burstbay
         srun sh -c "cp data /bb/\$SLURMD_NODENAME"
         for host in bb1 bb2 bb3 bb4; do cmp data /bb/$host; done'
@@ -129,7 +129,7 @@ one_line() {
 }
 
 killed_server() {
-    bbctl adhoc start --geometry 2+1
+    bbctl adhoc start --scratch --geometry 2+1
     same "$(servers)" 'bb1 bb2 bb3 bb4'
     start_load "job-$SLURM_JOB_ID"
     kill -KILL "$(status '.servers[0].agent_pid')"
@@ -199,7 +199,7 @@ hercules_servers() {
 }
 
 before_lost_host() {
-    bbctl adhoc start --hostfile hosts --geometry 2+1
+    bbctl adhoc start --scratch --hostfile hosts --geometry 2+1
     rm -f stop rounds
     setsid --fork bash $CASES 'repeat_fio default; touch verified' &>load.log
     await test -s rounds

@@ -48,7 +48,7 @@ fn run_job(programs: &Path, home: &Path) -> Outcome {
             .map_err(at(home))?;
         job.uid(UNPRIVILEGED_ID).gid(UNPRIVILEGED_ID);
     }
-    job.args(["adhoc", "run", "--memory=1GiB", "--mount-point=/bb", "--"]);
+    job.args(["adhoc", "run", "--scratch", "--memory=1GiB", "--mount-point=/bb", "--"]);
     let printed =
         output(job.args(["sh", "-c", "seq 100000 >/bb/numbers && tail -n 1 /bb/numbers"]))?;
     if printed != "100000\n" {

@@ -15,17 +15,12 @@ pub mod visit;
 
 use self::visit::Work;
 use crate::error::explain;
-use crate::events;
 use crate::session::Session;
 use bb_proto::meta::Residency;
 use bb_proto::stranded::StrandedTotals;
 use std::collections::BTreeSet;
 
 pub use self::task::{Step, Summary, Task, Winner};
-
-/// The warning of a sync in an instance without a backing directory.
-pub const NO_BACKING: &str =
-    "the instance has no backing directory, so the data still ends with it; copy it elsewhere";
 
 /// The name of an operation in messages.
 pub const fn verb(residency: Residency) -> &'static str {
@@ -70,6 +65,10 @@ pub async fn sync(
     if !files_first {
         synced.published.add(session, roots, manner, work).await;
     }
+    if synced.published.is_refused {
+        // Each file would repeat the error.
+        return synced;
+    }
     let linked = visit::files(work, roots, &synced.published.failed, manner.waits).await;
     let all_roots = [roots, &linked].concat();
     synced
@@ -80,9 +79,6 @@ pub async fn sync(
         && let Ok(stranded) = work.unless_interrupted(verify(session, &all_roots, work)).await
     {
         synced.stranded = stranded;
-    }
-    if synced.published.lacks_backing {
-        events::warning(NO_BACKING);
     }
     synced
 }

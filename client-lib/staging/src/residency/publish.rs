@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 
 use bb_client::{Place, PublishState};
+use bb_proto::write_back::SCRATCH_DETAIL;
 use futures_util::stream::{self, StreamExt};
 
 use super::visit::{Interruption, Work};
@@ -26,8 +27,8 @@ pub struct Published {
     pub bytes: u64,
     /// The paths whose failure has been reported.
     pub failed: BTreeSet<Vec<u8>>,
-    /// True in an instance without a backing directory, whose root is a tree.
-    pub lacks_backing: bool,
+    /// True if the servers refuse every sync, because they are a scratch instance.
+    pub(super) is_refused: bool,
 }
 
 /// How a command publishes.
@@ -90,7 +91,7 @@ impl Published {
         }
         match client.write_back_trees().await {
             Ok(trees) if trees.is_empty() => return,
-            Ok(trees) => self.lacks_backing = trees.iter().any(|tree| tree.path == b"/"),
+            Ok(_) => {}
             Err(error) => return work.fail(Error::from(error).context("cannot list the trees")),
         }
         if let Err(error) = client.follow_moved_trees().await {
@@ -118,6 +119,10 @@ impl Published {
             let state = match state {
                 Ok(state) => state,
                 Err(error) => {
+                    all.borrow_mut().is_refused |= matches!(
+                        &error,
+                        bb_client::Error::Errno { detail, .. } if detail == SCRATCH_DETAIL
+                    );
                     return work.fail(Error::from(error).cannot("sync", &session.shown(root)));
                 }
             };

@@ -199,7 +199,9 @@ pub async fn run(attempt: &Attempt<'_>, step: &Residency) -> Result<()> {
     let Place::File(name) = &root else { return Ok(()) };
     if name.cluster.is_scratch {
         if !step.is_optional && step.actions.contains(&Action::Sync) {
-            attempt.note(residency::NO_BACKING.to_owned());
+            // A hint describes a dataset in any tier, and ADMIRE's outputs are saved by transfers.
+            let why = "the instance has no backing directory, so the data still ends with it";
+            attempt.note(format!("{why}; copy it elsewhere"));
         }
         return Ok(());
     }

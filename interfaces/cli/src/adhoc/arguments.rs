@@ -10,6 +10,9 @@ use clap::{Args, Subcommand};
 pub enum AdhocCommand {
     /// Start an instance, run a program on it with the preload library, and stop it.
     ///
+    /// The files are saved in --backing, or else in an existing --mount-point. Without either, the
+    /// start needs --scratch.
+    ///
     /// With --name and no other option but --mount-point and --no-mount, the program joins that running instance,
     /// which stays.
     ///
@@ -17,7 +20,10 @@ pub enum AdhocCommand {
     /// instance did not start, 126 or 127 if the program did not, and 74 if the program succeeded
     /// but the final sync failed.
     Run(Run),
-    /// Start an instance that lives until `stop` or its time limit
+    /// Start an instance that lives until `stop` or its time limit.
+    ///
+    /// The files are saved in --backing, or else in an existing --mount-point. Without either, the
+    /// start needs --scratch.
     Start(Start),
     /// List your instances
     List,

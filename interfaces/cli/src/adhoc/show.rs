@@ -107,7 +107,10 @@ fn text(report: &InstanceReport) -> String {
     let rows = [
         ("placement", Some(report.placement.clone())),
         ("mount point", report.mount_point.as_deref().map(shown)),
-        ("backing", backing.or(Some("none; the data ends with the instance".to_owned()))),
+        (
+            "backing",
+            backing.or(Some("none (--scratch); the data ends with the instance".to_owned())),
+        ),
         ("ends", Some(ending(report))),
         ("logs", Some(shown(&report.path.join("slots")))),
     ];

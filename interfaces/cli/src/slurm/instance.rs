@@ -93,6 +93,8 @@ fn start(name: &str, options: &[String]) -> Result<Instance> {
     let mut start: Start = super::parse(options.iter().map(String::as_str))?;
     start.name = Some(name.to_owned());
     start.shape.in_hooks = true;
+    // ADMIRE saves only the declared outputs, also if the mount point exists.
+    start.shape.scratch = start.shape.backing.is_none();
     bb_instances::start::detached(&start, &ConnectOptions::default())
         .map_err(|why| why.context("cannot start the instance"))
 }

@@ -72,7 +72,6 @@ pub fn ensure(proxy: &Proxy, options: &ConnectionArgs, is_quiet: bool) -> Result
     let (instance, mut progress) = (Instance::named(&name)?, Progress::new());
     let mut words = vec![
         "start".into(),
-        "--continuous".into(),
         format!("--name={name}"),
         format!("--hosts={host}"),
         format!("--backing={directory}"),

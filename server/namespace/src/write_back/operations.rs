@@ -4,6 +4,7 @@ use std::rc::Rc;
 
 use bb_bfs::XattrCall;
 use bb_bfs::anchor::{anchored, is_name};
+use bb_context::authorize::check_sync;
 use bb_partition::names::records::{Inode, ROOT, Rare};
 use bb_proto::meta::{
     Done, FileTimes, FoundEntry, LOOKUP_NAMES_MAX, Namespace as Request, NamespaceOp as Op,
@@ -233,6 +234,7 @@ impl InTree<'_> {
             }
             return Ok(TreeDetail { publishing: Some(state), ..TreeDetail::default() });
         }
+        check_sync(&view.trees.ctx.shared)?;
         // As for the sync of a file, any access permits it.
         let rules = Rules::from(&node.inode);
         rules.check_owner(caller).or_else(|_| rules.check(caller, READ))?;

@@ -339,7 +339,9 @@ fn copy_through_instance(mut bbctl: Command) -> String {
         grep -rq 'traffic_class = "106"' "$BB_INSTANCE_HOME"
         cp source /bb/file
         cmp source /bb/file"#;
-    bbctl.args("adhoc run --net-if ib0-verbs --memory 320MiB --mount-point /bb --".split(' '));
+    bbctl.args(
+        "adhoc run --scratch --net-if ib0-verbs --memory 320MiB --mount-point /bb --".split(' '),
+    );
     bbctl.args(["sh", "-c", script]).current_dir(home.path());
     bbctl.env("BB_INSTANCE_HOME", home.path().join("instances"));
     bbctl.env("BB_CONNECT_TIMEOUT", "60").env("BB_TRAFFIC_CLASS", "106");

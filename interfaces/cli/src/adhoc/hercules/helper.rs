@@ -192,6 +192,7 @@ fn plan(request: &Request) -> Result<Plan> {
         hosts,
         geometry: Geometry::new(1, request.parity).ok(),
         placement: request.local.then_some(Placement::Local),
+        scratch: true,
         ..Shape::default()
     };
     let mut plan = Plan::new(

@@ -410,7 +410,7 @@ fn verdict(summary: &Summary) -> Option<Finding> {
         _ if writes >= reads.max(names) => (
             "write_bound",
             ", mostly to write",
-            "A burst buffer can save up to that time. Compare a run under `bbctl run --one-path`, or under `bbctl adhoc run --backing DIR --mount-point DIR`.",
+            "A burst buffer can save up to that time. Compare a run under `bbctl run --one-path`, or under `bbctl adhoc run --mount-point DIR`.",
         ),
         _ if reads >= names => (
             "read_bound",

@@ -2,7 +2,10 @@
 # Instances on one host.
 # shellcheck disable=SC2016 # programs are quoted, and expand their variables later
 
-on_new() { bbctl adhoc run --mount-point /bb "$@"; }
+on_new() { bbctl adhoc run --scratch --mount-point /bb "$@"; }
+on_saved() { bbctl adhoc run --backing saved --mount-point /bb "$@"; }
+# Precedes a script whose data must stay unsynced in an instance without parity.
+lazily='bbadm cluster set sync-threshold 50 >/dev/null;'
 on_default() { bbctl adhoc run --name default --mount-point /bb -- "$@"; }
 make_data() { head -c 3000000 /dev/urandom >data; }
 
@@ -24,7 +27,7 @@ balanced_at_start() {
 }
 
 killed_owner() {
-    bbctl adhoc run --servers 2 -- sh -c 'echo $$ >pid; exec sleep 600' &
+    bbctl adhoc run --scratch --servers 2 -- sh -c 'echo $$ >pid; exec sleep 600' &
     await test -s pid
     same "$(status .attached)" true
     kill -KILL $!
@@ -36,7 +39,7 @@ backing() {
     make_data
     mkdir saved
     cp data saved/input
-    on_new --backing saved -- sh -ec 'cd /bb; mkdir d; cp input d/output; chmod 444 d/output'
+    on_saved -- sh -ec 'cd /bb; mkdir d; cp input d/output; chmod 444 d/output'
     cmp data saved/d/output
     same "$(stat -c %a saved/d/output)" 444
 }
@@ -46,9 +49,9 @@ endings() {
     mkdir saved "it's \"timed\""
     bbctl adhoc start --name timed --backing "it's \"timed\"" --time-limit 10s
     BB_INSTANCE=timed bbctl cp data bb:/timed
-    fails 137 '' on_new --backing saved -- sh -c 'cp data /bb/program; kill -KILL $$'
+    fails 137 '' on_saved -- sh -c "$lazily"'cp data /bb/program; kill -KILL $$'
     cmp data saved/program
-    fails 137 '' on_new --backing saved -- sh -c 'cp data /bb/owner; kill -KILL $PPID; exec sleep 600'
+    fails 137 '' on_saved -- sh -c "$lazily"'cp data /bb/owner; kill -KILL $PPID; exec sleep 600'
     await nothing_is_left
     cmp data saved/owner
     cmp data it*/timed
@@ -58,7 +61,7 @@ endings() {
 failed_sync() {
     make_data
     mkdir saved
-    fails 74 /result on_new --name kept --backing saved --timeout 5 -- sh -ec '
+    fails 74 /result on_saved --name kept --timeout 5 -- sh -ec "$lazily"'
         cp data /bb/result
         mv saved/result moved'
     same "$(status '"\(.state) \(.attached)"')" 'unsaved false'
@@ -83,7 +86,7 @@ is_full() { (($(df_mib avail) < 16)); }
 
 full() {
     make_data
-    bbctl adhoc start --memory 320MiB
+    bbctl adhoc start --scratch --memory 320MiB
     (($(df_mib size) < 320 && $(df_mib avail) > 48))
     on_default cp data /bb
     fails 1 'No space left' on_default dd if=/dev/zero of=/bb/large bs=1M count=400 conv=fsync
@@ -106,7 +109,7 @@ list(ThreadPoolExecutor(16).map(lambda n: Path(f"/bb/{n}").write_bytes(bytes(300
 }
 
 resize() {
-    bbctl adhoc start --servers 3
+    bbctl adhoc start --scratch --servers 3
     start_load default
     bbctl adhoc resize --servers 5
     await all_have_written
@@ -119,7 +122,7 @@ resize() {
 all_have_written() { [[ $(status 'all(.servers[]; .written_bytes > 0)') == true ]]; }
 
 parity() {
-    bbctl adhoc start --servers 4 --geometry 2+1 --directory disk --capacity 128MiB
+    bbctl adhoc start --scratch --servers 4 --geometry 2+1 --directory disk --capacity 128MiB
     start_load default
     kill -KILL "$(status '.servers[0].agent_pid')"
     await has_state degraded
@@ -136,17 +139,17 @@ parity() {
 
 bad_input() {
     fails 125 'more --memory' on_new --files 1000000 -- true
-    fails 1 'at least 320' bbctl adhoc start --memory 1MiB
-    fails 1 'of memory' bbctl adhoc start --memory 900TiB
-    fails 1 'needs 3 servers' bbctl adhoc start --geometry 2+1
+    fails 1 'at least 320' bbctl adhoc start --scratch --memory 1MiB
+    fails 1 'of memory' bbctl adhoc start --scratch --memory 900TiB
+    fails 1 'needs 3 servers' bbctl adhoc start --scratch --geometry 2+1
     fails 1 missing bbctl adhoc start --backing missing
-    fails 1 missing bbctl adhoc start --hostfile missing
-    fails 2 'with a unit' bbctl adhoc start --time-limit 5
-    fails 2 name bbctl adhoc start --name ../up
+    fails 1 missing bbctl adhoc start --scratch --hostfile missing
+    fails 2 'with a unit' bbctl adhoc start --scratch --time-limit 5
+    fails 2 name bbctl adhoc start --scratch --name ../up
     fails 1 absent bbctl adhoc stop absent
     fails 125 absent bbctl adhoc run --name absent -- true
     echo '$(id)' >hosts
-    fails 1 'not a host name' bbctl adhoc start --hostfile hosts
+    fails 1 'not a host name' bbctl adhoc start --scratch --hostfile hosts
     await nothing_is_left
 }
 
@@ -156,7 +159,7 @@ bad_host() {
         'echo "no route to host" >&2; exit 255' >mock/ssh
     chmod +x mock/ssh
     PATH=$PWD/mock:$PATH fails 1 'on 127.0.0.2: no route to host' \
-        bbctl adhoc start --launcher ssh --hosts localhost,127.0.0.2
+        bbctl adhoc start --scratch --launcher ssh --hosts localhost,127.0.0.2
     await nothing_is_left
 }
 
@@ -168,8 +171,8 @@ through_mpirun() {
 # The environment selects a site's cluster.
 interfaces() {
     make_data
-    bbctl adhoc start --name own
-    fails 1 own bbctl adhoc start --name own
+    bbctl adhoc start --scratch --name own
+    fails 1 own bbctl adhoc start --scratch --name own
     eval "$(bbctl adhoc env own)"
     cc -D_GNU_SOURCE -I ../src -o write ../src/write.c ../lib/libbb_client.so.1
     LD_LIBRARY_PATH=../lib ./write ime:// 2
@@ -190,6 +193,7 @@ survivors() {
     mkdir -p saved mnt
     bbctl adhoc start --backing saved
     BB_INSTANCE=default bbfs mnt
+    on_default sh -c "$lazily"
     fails 1 'instance has ended' on_default timeout 100 python3 -c '
 import os, time
 file = os.open("/bb/open", os.O_WRONLY | os.O_CREAT)
@@ -210,7 +214,7 @@ os.close(file)' &
 }
 
 publish_address() {
-    bbctl adhoc start
+    bbctl adhoc start --scratch
     status '.servers[0].address' >address
     local key=.local/state/burstbay/default/key
     same "$(stat -c %a "$key" "${key%/*}" | xargs)" '600 700'

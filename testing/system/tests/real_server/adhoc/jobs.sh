@@ -1,6 +1,7 @@
 # shellcheck shell=bash
 # The life of a job in an instance, and its ending.
 # shellcheck disable=SC2016 # programs are quoted, and expand their variables later
+# shellcheck disable=SC2154 # instances.sh sets $lazily
 
 backed=(bbctl adhoc run --memory 320MiB --backing out --mount-point /bb)
 
@@ -36,18 +37,16 @@ declared_outputs() {
         bbctl transfer --hold adhoc:/copy ./held
         bbctl transfer --hold adhoc:/never ./never
         seq 200000 >/bb/result; bbctl cp ime://result copied
-        (cd /bb; bbctl transfer --bandwidth 1MiB ./result ~/slow)
-        bbctl sync /bb/result 2>warning'
+        (cd /bb; bbctl transfer --bandwidth 1MiB ./result ~/slow)'
     seq 200000 | cmp - held
     cmp held slow
-    grep -q 'still ends with it' warning
     fails 74 'is not saved' on_new --memory 320MiB -- sh -ec \
         'echo 1 >/bb/f; bbctl transfer --hold adhoc:/f /proc/f'
     fails 1 'submit it again' bbctl adhoc stop "$(names)"
     BB_INSTANCE=$(names) bbctl transfer adhoc:/f ./repeated
     bbctl adhoc stop "$(names)"
     test -s repeated
-    bbctl adhoc start --memory 320MiB --time-limit 8s
+    bbctl adhoc start --scratch --memory 320MiB --time-limit 8s
     BB_INSTANCE=default bbctl transfer --hold adhoc:/f ./at-walltime
     echo saved | BB_INSTANCE=default bbctl cp - bb:/f
     await nothing_is_left
@@ -59,7 +58,7 @@ mount_point_on_the_backing_directory() {
     ln -s out link
     printf '#!/bin/sh\necho old\n' >out/tool
     chmod +x out/tool
-    bbctl adhoc run --memory 320MiB --backing link --mount-point link -- bash -ec '
+    bbctl adhoc run --memory 320MiB --backing link --mount-point link -- bash -ec "$lazily"'
         echo new >out/f; echo new >link/g; [[ $(cat link/f out/g | xargs) == "new new" ]]
         for word in one two; do
             printf "#!/bin/sh\necho $word\n" 1<>out/tool
@@ -73,8 +72,8 @@ mount_point_on_the_backing_directory() {
 
 nested_instances() {
     mkdir -p out
-    "${backed[@]}" -- sh -ec 'echo outer >/bb/f
-        bbctl adhoc run --memory 320MiB --mount-point /in -- sh -ec \
+    "${backed[@]}" -- sh -ec "$lazily"'echo outer >/bb/f
+        bbctl adhoc run --scratch --memory 320MiB --mount-point /in -- sh -ec \
             "bbctl transfer --wait ./out/f adhoc:/f >/dev/null; cat /in/f" >/bb/log'
     same "$(cat out/log)" outer
 }

@@ -102,10 +102,10 @@ fn real_instance_runs_if_a_lock_query_misses_other_hosts() {
 
 #[test]
 fn real_instance_follows_a_setting_that_requires_encryption() {
-    let script = "BB_ENCRYPTION=required bbctl adhoc run --hosts localhost -- sh -ec \
+    let script = "BB_ENCRYPTION=required bbctl adhoc run --scratch --hosts localhost -- sh -ec \
                   'unset BB_ENCRYPTION; bbadm cluster status | grep \"^tls *required; .* 0 unencrypted\"
                    bbctl --json adhoc list | grep \"encrypted.:true\"'
-                  BB_ENCRYPTION=off bbctl adhoc run --hosts localhost --encrypt -- bbctl ls /";
+                  BB_ENCRYPTION=off bbctl adhoc run --scratch --hosts localhost --encrypt -- bbctl ls /";
     output_of(&mut User::new().shell(script));
 }
 
@@ -126,6 +126,30 @@ fn real_full_instance_gives_enospc_within_its_memory() {
 #[ignore = "too slow for CI: ./x test --long"]
 fn real_long_instance_has_room_for_the_requested_files() {
     User::new().run("many_files");
+}
+
+#[test]
+fn real_instance_discards_nothing_unasked() {
+    User::new().run("existing_mount_point");
+}
+
+#[test]
+fn real_instance_refuses_a_mount_point_that_cannot_keep_its_files() {
+    if can_mount() {
+        User::new().run("unusable_mount_points; mount_point_on_a_local_disk");
+    }
+}
+
+#[test]
+fn real_scratch_instance_refuses_a_sync_through_every_interface() {
+    if can_mount() {
+        User::new().run("refused_syncs");
+    }
+}
+
+#[test]
+fn real_instance_without_parity_saves_closed_files_at_once() {
+    User::new().run("closed_files");
 }
 
 #[test]

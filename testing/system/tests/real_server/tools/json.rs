@@ -72,7 +72,7 @@ const CASES: [(&str, Option<&str>, Option<&str>); 93] = [
     ("bbctl mv", Some("/d/g /d/h"), Some("/d/g /d/h")),
     ("bbctl rm", Some("-r /d"), Some("/d")),
     ("bbctl run", None, Some("--json ./absent")),
-    ("bbctl adhoc start", Some("--hosts localhost --time-limit 5m"), Some("--memory 1")),
+    ("bbctl adhoc start", Some("--scratch --hosts localhost --time-limit 5m"), Some("--memory 1")),
     ("bbctl adhoc list", Some(""), None),
     ("bbctl adhoc status", Some(""), Some("absent")),
     ("bbctl adhoc env", Some(""), Some("absent")),

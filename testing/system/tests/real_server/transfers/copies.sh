@@ -4,7 +4,7 @@
 trees() {
     define_tiers
     make_tree tree
-    bbctl adhoc start --memory 512MiB
+    bbctl adhoc start --scratch --memory 512MiB
     local from=./tree to
     for to in bb:/one bb:/two adhoc:/new/three 'gekkofs: /four' bfs:/five tmp:/six ./seven \
         lustre:/eight hercules:/nine ./ten; do

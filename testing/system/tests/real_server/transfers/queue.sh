@@ -179,7 +179,7 @@ signed() {
 }
 
 instance_alone() {
-    bbctl adhoc run --memory 512MiB -- bbctl transfer --launcher none adhoc:/ ./saved
+    bbctl adhoc run --scratch --memory 512MiB -- bbctl transfer --launcher none adhoc:/ ./saved
     test -d saved
     mkdir backing
     bbctl adhoc start --memory 512MiB --backing "$HOME/backing"
