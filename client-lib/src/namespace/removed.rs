@@ -30,7 +30,7 @@ impl Client {
     /// [`crate::Error`], with `ESTALE` if the directory cannot be reached.
     #[doc(hidden)]
     pub async fn path_of_directory(&self, directory: &Handle) -> crate::Result<Option<Vec<u8>>> {
-        let op = OpPublish { id: 1, finds_backing: true, ..OpPublish::default() };
+        let op = OpPublish { finds_backing: true, finds_path: true, ..OpPublish::default() };
         let op = Place::Handle(directory).wrap(None, NamespaceOp::Publish(op));
         let path = self.admitted_op(op, ReplyDetail::Attributes).await?.bytes;
         Ok(Some(path).filter(|path| !path.is_empty()))

@@ -112,7 +112,7 @@ impl Client {
     /// [`Error`] of the lookup.
     #[doc(hidden)]
     pub async fn real_path(&self, place: Place<'_>) -> Result<Option<Vec<u8>>> {
-        let op = OpPublish { path: place.path()?, id: 0, finds_backing: true, payer: None };
+        let op = OpPublish { path: place.path()?, finds_backing: true, ..OpPublish::default() };
         let reply = self
             .admitted_op(place.wrap(None, NamespaceOp::Publish(op)), ReplyDetail::Attributes)
             .await?;

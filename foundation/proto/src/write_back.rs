@@ -123,12 +123,15 @@ pub struct OpPublish {
     #[prost(fixed64, tag = "2")]
     pub id: u64,
     /// The server publishes nothing, and replies with the attributes of the backing file, if any.
-    /// Outside a tree, or if `id` is not 0, the reply has the path without symbolic links.
+    /// Outside a tree, the reply has the path without symbolic links.
     #[prost(bool, tag = "3")]
     pub finds_backing: bool,
     /// Selects the QoS rules. The server that receives the request sets it.
     #[prost(message, optional, tag = "4")]
     pub payer: Option<crate::qos::Payer>,
+    /// With `finds_backing`, the reply has the path in a tree too.
+    #[prost(bool, tag = "5")]
+    pub finds_path: bool,
 }
 
 /// The progress of a request to publish.

@@ -166,7 +166,7 @@ impl InTree<'_> {
                 if let Some(backing) = &inode.backing {
                     reply.attributes = view.backing_attributes(backing).await?;
                 }
-                if op.id != 0 {
+                if op.finds_path {
                     reply.bytes = view.path_of(node.number).await?.unwrap_or_default();
                 }
             }
