@@ -22,9 +22,10 @@ use crate::status;
 const NOT_SAVED: u8 = 74;
 
 /// Runs a program on a new instance, and returns the status for its caller. To join a running
-/// instance, this process becomes the program.
+/// instance, this process becomes the program. `access` has further options for `bbctl run`.
 pub fn run(
     start: &Start,
+    access: &[&str],
     command: &[OsString],
     options: &ConnectOptions,
     transfers: FinishTransfers,
@@ -35,12 +36,12 @@ pub fn run(
         if instance.state()?.phase != Phase::Running {
             return Err(invalid(format!("instance {name} is starting or stopping")));
         }
-        let mut program = program(&instance, start.mount_point.as_deref(), command)?;
+        let mut program = program(&instance, start.mount_point.as_deref(), access, command)?;
         return Err(std::os::unix::process::CommandExt::exec(&mut program).into());
     }
     crate::programs::library()?;
     if start.shape.backing.is_some() && start.mount_point.is_none() {
-        events::warning("without --mount-point, only paths that begin with ime:// are buffered");
+        events::warning("without --mount-point, a path may need the prefix ime:// to be buffered");
     }
     let unique = || format!("run-{}-{}", comparable(&own_name()), std::process::id());
     let name = start.name.clone().unwrap_or_else(unique);
@@ -52,7 +53,7 @@ pub fn run(
     // The handlers stay during the final sync, which a batch system's SIGTERM must not interrupt.
     let mut supervisor = Supervisor::new()?;
     let Ended { mut status, cut_off } =
-        supervisor.run(program(&instance, None, command)?, start.shape.time_limit)?;
+        supervisor.run(program(&instance, None, access, command)?, start.shape.time_limit)?;
     if !cut_off.is_empty() {
         let why = format!(
             "the instance ends although {GRACE_SECONDS} s have not sufficed for these processes, \
@@ -80,6 +81,7 @@ pub fn run(
 fn program(
     instance: &Instance,
     mount_point: Option<&std::path::Path>,
+    access: &[&str],
     words: &[OsString],
 ) -> Result<Command> {
     let mut command = Command::new(std::env::current_exe()?);
@@ -91,6 +93,6 @@ fn program(
     if let Some(path) = mount_point {
         command.arg("--mount-point").arg(std::path::absolute(path)?);
     }
-    command.arg("--").args(words);
+    command.args(access).arg("--").args(words);
     Ok(command)
 }

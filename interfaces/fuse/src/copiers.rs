@@ -2,11 +2,15 @@
 //!
 //! Most callers are ruled out by their name.
 
+use std::ffi::OsString;
 use std::io;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bb_hosted::ffi_boundary::Errno;
+use bb_hosted::job_mount::view::View as JobView;
+use bb_hosted::paths::has_prefix;
 use bb_hosted::preloading;
 use bb_hosted::self_copy::{SelfCopies, View, is_copier};
 use bb_runtime::mount_table::{self, BUFFER_TYPE};
@@ -68,7 +72,12 @@ fn examine(pid: u32, name: &[u8], mount: &OwnMount) -> io::Result<SelfCopies> {
         return Ok(SelfCopies::of(name, &words, &views, |word| start.as_ref()?.absolute(word)));
     }
     let directory = working_directory(pid)?.into_os_string().into_vec();
-    let absolute = |word: &[u8]| Some([&directory[..], b"/", word].concat());
+    let job = JobView::from_variables(|name| variable(pid, name).map(OsString::from_vec));
+    let absolute = |word: &[u8]| match job.as_ref().filter(|_| has_prefix(word)) {
+        // A call on the mount could wait for the very request that is being checked.
+        Some(job) => Some(job.translate(word, |_| Err(Errno(libc::ENOENT))).ok()?.into_bytes()),
+        None => Some([&directory[..], b"/", word].concat()),
+    };
     Ok(SelfCopies::of(name, &words, &views, absolute))
 }
 

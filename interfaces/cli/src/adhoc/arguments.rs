@@ -8,13 +8,13 @@ use clap::{Args, Subcommand};
 /// Commands of `bbctl adhoc`.
 #[derive(Subcommand, Debug)]
 pub enum AdhocCommand {
-    /// Start an instance, run a program on it with the preload library, and stop it.
+    /// Start an instance, run a program on it as `bbctl run` does, and stop it.
     ///
     /// The files are saved in --backing, or else in an existing --mount-point. Without either, the
     /// start needs --scratch.
     ///
-    /// With --name and no other option but --mount-point and --no-mount, the program joins that running instance,
-    /// which stays.
+    /// With --name and no other option but --mount-point, --preload and --no-mount, the program
+    /// joins that running instance, which stays.
     ///
     /// The exit status is the program's, or 128 plus the signal that ended it. It is 125 if the
     /// instance did not start, 126 or 127 if the program did not, and 74 if the program succeeded
@@ -86,9 +86,9 @@ pub struct Run {
     /// The instance.
     #[command(flatten)]
     pub start: Start,
-    /// Put no mount under the preload library. BB_AUTO_MOUNT=0 does the same
-    #[arg(long)]
-    pub no_mount: bool,
+    /// The way in which the program reaches it.
+    #[command(flatten)]
+    pub access: crate::run::Access,
     /// The program and its arguments
     #[arg(required = true, trailing_var_arg = true, value_name = "PROGRAM")]
     pub command: Vec<OsString>,

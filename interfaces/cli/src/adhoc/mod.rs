@@ -32,12 +32,14 @@ pub fn run(arguments: &CommonArgs, command: &AdhocCommand) -> ExitCode {
     status_of(match command {
         AdhocCommand::Run(what) => {
             report::reserve_stdout();
-            if what.no_mount {
-                // SAFETY: this command has started no thread yet.
-                unsafe { std::env::set_var(bb_hosted::job_mount::AUTO_MOUNT_VARIABLE, "0") };
-            }
-            let status =
-                bb_instances::run::run(&what.start, &what.command, plain, finish_transfers);
+            let access = what.access.words();
+            let status = bb_instances::run::run(
+                &what.start,
+                &access,
+                &what.command,
+                plain,
+                finish_transfers,
+            );
             return ExitCode::from(status.map_err(report::error).unwrap_or(NOT_PREPARED));
         }
         AdhocCommand::Start(what) => {

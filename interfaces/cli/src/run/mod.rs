@@ -37,7 +37,7 @@ pub struct Run {
     access: Access,
     #[command(flatten)]
     plan: Plan,
-    /// The name under which the program starts
+    /// The name under which the program starts. The path translator passes this
     #[arg(long, hide = true)]
     arg0: Option<OsString>,
     /// The program and its arguments
@@ -100,6 +100,12 @@ fn set_variables(variables: impl IntoIterator<Item = (&'static str, OsString)>) 
 
 /// Enters the job's mount, and sets the variables for the program. Returns false if it has no mount.
 fn prepare(arguments: &CommonArgs, run: &Run) -> Result<bool, CommandError> {
+    // A later job can inherit the variables of an instance that has ended. It must still start, and
+    // the library fails only its calls on that instance.
+    if run.arg0.is_some() && Config::load(&Overrides::new()).settings().is_err() {
+        set_variables(library_variables()?);
+        return Ok(false);
+    }
     let mount_point = run.mount_point.as_deref().or(run.plan.backing_path.as_deref());
     set_variables(setting_variables(arguments, mount_point)?);
     set_variables([("ASAN_OPTIONS", sanitizer_options())]);

@@ -28,6 +28,12 @@ pub fn enter_mount() {
     if VIEW.is_some() || std::env::var_os(STAMP).is_some_and(|stamp| stamp == ENTERING) {
         return;
     }
+    // Slurm runs its TaskProlog and TaskEpilog with the task's variables, also if the cluster is down.
+    if std::env::var_os("SLURM_SCRIPT_CONTEXT")
+        .is_some_and(|context| context.as_bytes().ends_with(b"_task"))
+    {
+        return;
+    }
     // A sandbox without /proc can neither mount nor start the program again.
     let Ok(line) = std::fs::read("/proc/self/cmdline") else { return };
     let Err(error) = start_again(&line);

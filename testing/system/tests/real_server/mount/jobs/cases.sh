@@ -91,7 +91,7 @@ without_a_mount() {
 
 # Two instances use one mount point at the same time.
 instances() {
-    local run=(bbctl adhoc run --memory 400MiB --mount-point own -- env -u LD_PRELOAD sh -ec)
+    local run=(bbctl adhoc run --scratch --memory 400MiB --mount-point own -- sh -ec)
     unset BB_SERVERS
     "${run[@]}" 'echo 1 >own/first; touch started; until [ -e ended ]; do sleep 0.05; done; ls own' >first 2>errors &
     await test -e started
@@ -99,9 +99,20 @@ instances() {
     touch ended
     wait $!
     same "$(<first)" first
-    grep -q 'give --backing to keep them' errors
+    same "$(<errors)" ''
     has_no_mount "$PWD/own"
-    fails 1 'No such file' bbctl adhoc run --no-mount --memory 400MiB --mount-point absent -- env -u LD_PRELOAD cat absent
+    fails 1 'No such file' bbctl adhoc run --scratch --no-mount --memory 400MiB --mount-point absent -- env -u LD_PRELOAD cat absent
+    fails 0 libbb_preload.so bbctl adhoc run --scratch --preload --memory 400MiB -- printenv LD_PRELOAD
+
+    # A job that this one has submitted inherits the variables, and starts after the instance's end.
+    "${run[@]}" 'env -0' >environment
+    mapfile -d '' variables <environment
+    same "$(env -i "${variables[@]}" echo started)" started
+
+    # The redirection and the name are one file, which the instance saves.
+    mkdir results
+    bbctl adhoc run --memory 400MiB --mount-point results -- sh -c 'echo 1; echo 2 >>results/log; echo 3' >>results/log
+    same "$(xargs <results/log)" '1 2 3'
 }
 
 bypass() {
@@ -136,7 +147,7 @@ aborted_job() {
 # The instance has its defaults, and its mount point does not exist.
 training() {
     unset BB_SERVERS
-    PATH=$SITE/python/bin:$PATH HF_HUB_OFFLINE=1 bbctl adhoc run --mount-point /bb -- bash -ec '
+    PATH=$SITE/python/bin:$PATH HF_HUB_OFFLINE=1 bbctl adhoc run --scratch --mount-point /bb -- bash -ec '
         status=0; python "$SITE/src/train.py" /bb first || status=$?
         test $status = 137
         python "$SITE/src/train.py" /bb resumed
