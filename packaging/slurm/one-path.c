@@ -11,11 +11,13 @@
  */
 #define _GNU_SOURCE
 #include <errno.h>
+#include <fcntl.h>
 #include <limits.h>
 #include <mntent.h>
 #include <sched.h>
 #include <stdbool.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 #include <sys/mount.h>
 #include <unistd.h>
@@ -64,6 +66,51 @@ static bool has_buffer(const char *path)
     return is_buffer;
 }
 
+/* Whether the path is the directory, or lies below it. */
+static bool is_within(const char *path, const char *directory)
+{
+    size_t length = strlen(directory);
+
+    return strncmp(path, directory, length) == 0 && (path[length] == '/' || path[length] == 0);
+}
+
+/* A mount below the backing file system. The task's exec frees these. */
+struct nested {
+    char *path;
+    int original;
+};
+
+/* Mounts the buffer over the backing file system, and the mounts below that over the buffer. */
+static int cover(const char *buffer, const char *backing)
+{
+    FILE *table = setmntent("/proc/self/mounts", "re");
+    struct nested *all = NULL;
+    size_t count = 0;
+    struct mntent *entry;
+    char source[32];
+
+    if (!table)
+        return -1;
+    while ((entry = getmntent(table))) {
+        if (is_within(backing, entry->mnt_dir)) {
+            /* This mount has hidden the earlier ones. */
+            count = 0;
+        } else if (is_within(entry->mnt_dir, backing)) {
+            if (!(all = realloc(all, (count + 1) * sizeof *all)) || !(all[count].path = strdup(entry->mnt_dir)))
+                return -1;
+            all[count].original = open(entry->mnt_dir, O_PATH | O_CLOEXEC);
+            count += all[count].original >= 0;
+        }
+    }
+    endmntent(table);
+    int status = mount(buffer, backing, NULL, MS_BIND, NULL);
+    for (size_t index = 0; index < count && status == 0; index++) {
+        snprintf(source, sizeof source, "/proc/self/fd/%d", all[index].original);
+        status = mount(source, all[index].path, NULL, MS_BIND, NULL);
+    }
+    return status;
+}
+
 /* Runs as root in the task's process. An error here could drain the node, so it is reported later. */
 int slurm_spank_task_init_privileged(spank_t spank, int count, char **arguments)
 {
@@ -75,7 +122,7 @@ int slurm_spank_task_init_privileged(spank_t spank, int count, char **arguments)
     } else if (!has_buffer(arguments[0])) {
         snprintf(problem, sizeof problem, "the buffer is not mounted on %s", arguments[0]);
     } else if (unshare(CLONE_NEWNS) < 0 || mount(NULL, "/", NULL, MS_REC | MS_SLAVE, NULL) < 0
-               || mount(arguments[0], arguments[1], NULL, MS_BIND, NULL) < 0) {
+               || cover(arguments[0], arguments[1]) < 0) {
         snprintf(problem, sizeof problem, "cannot mount %s on %s: %s", arguments[0], arguments[1], strerror(errno));
     }
     return 0;

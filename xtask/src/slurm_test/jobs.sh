@@ -447,10 +447,14 @@ refused_by_prolog() {
 job_with_one_path() {
     create one-path
     cd "$bfs" || return
+    mkdir /scratch/nested
+    mount -t tmpfs tmpfs /scratch/nested
+    touch /scratch/nested/sample
     submit alice '#SBATCH --nodes=2 --bb-one-path' '#BB_LUA RETAIN .' \
-        'set -e; echo result >out' \
+        'set -e; echo result >out; srun --nodes=1 --nodelist=bb4 ls /scratch/nested/sample' \
         'srun sh -c "cat \"\$PWD/out\" >\$SLURMD_NODENAME"'
     ends_as COMPLETED
+    umount /scratch/nested
     enter one-path
     same "$(cat out bb3 bb4 | xargs) $(cat "$bfs"/{out,bb3,bb4})" 'result result result '
     same "$(findmnt --noheadings --type fuse.bbfs --output TARGET)" /mnt/bb
