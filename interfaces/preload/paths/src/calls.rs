@@ -118,9 +118,9 @@ unsafe fn with_template(
 
 /// # Safety
 /// The arguments are those of the function.
-unsafe fn call_next(next: &Next, [a, b, c, d, e, f]: Words) -> Result<usize> {
+unsafe fn call_at(address: usize, [a, b, c, d, e, f]: Words) -> Result<usize> {
     type Function = unsafe extern "C-unwind" fn(usize, usize, usize, usize, usize, usize) -> usize;
-    match next.address_of_any_version() {
+    match address {
         0 => Err(Errno(libc::ENOSYS)),
         // SAFETY: see the module's comment.
         address => Ok(unsafe { std::mem::transmute::<usize, Function>(address)(a, b, c, d, e, f) }),
@@ -135,9 +135,10 @@ macro_rules! export {
             a: usize, b: usize, c: usize, d: usize, e: usize, f: usize
         ) -> usize {
             static NEXT: Next = Next::new(concat!(stringify!($name), "\0"));
+            let next = NEXT.address_of_any_version();
             // SAFETY: the C caller must meet the requirements in the function's manual page.
             let result =
-                unsafe { $with([a, b, c, d, e, f], &$positions, |words| call_next(&NEXT, words)) };
+                unsafe { $with([a, b, c, d, e, f], &$positions, |words| call_at(next, words)) };
             result.unwrap_or_else(|error| Fails::$fails.with(error))
         }
     )+)*};
@@ -163,7 +164,6 @@ export! {
         fopen fopen64 freopen freopen64 opendir canonicalize_file_name __realpath_chk;
     Number, with_paths [1]: posix_spawn_file_actions_addchdir_np;
     Number, with_paths [2]: posix_spawn_file_actions_addopen;
-    NoMatch, with_paths [0]: glob glob64;
     MinusOne, with_template []: mkstemp mkstemp64 mkostemp mkostemp64;
     MinusOne, with_template [1]: mkstemps mkstemps64 mkostemps mkostemps64;
     Null, with_template []: mkdtemp;
@@ -174,10 +174,38 @@ export! {
 unsafe extern "C-unwind" fn realpath(path: usize, out: usize) -> usize {
     static WITH_BUFFER: Next = Next::new("realpath\0");
     static ALLOCATING: Next = Next::new("canonicalize_file_name\0");
-    let next = if out == 0 { &ALLOCATING } else { &WITH_BUFFER };
+    let next = if out == 0 { ALLOCATING.address() } else { WITH_BUFFER.address() };
     // SAFETY: the C caller must meet the requirements in the function's manual page.
-    let result = unsafe { with_paths([path, out, 0, 0, 0, 0], &[0], |all| call_next(next, all)) };
+    let result = unsafe { with_paths([path, out, 0, 0, 0, 0], &[0], |all| call_at(next, all)) };
     result.unwrap_or_else(|error| Fails::Null.with(error))
+}
+
+/// For the same reason, this names the version that matches dangling symbolic links.
+#[unsafe(no_mangle)]
+unsafe extern "C-unwind" fn glob(
+    pattern: usize,
+    flags: usize,
+    on_error: usize,
+    out: usize,
+) -> usize {
+    // SAFETY: the names are C strings, and the C caller must meet the requirements of glob(3).
+    let result = unsafe {
+        let next = libc::dlvsym(libc::RTLD_NEXT, c"glob".as_ptr(), c"GLIBC_2.27".as_ptr());
+        let words = [pattern, flags, on_error, out, 0, 0];
+        with_paths(words, &[0], |all| call_at(next.expose_provenance(), all))
+    };
+    result.unwrap_or_else(|error| Fails::NoMatch.with(error))
+}
+
+#[unsafe(no_mangle)]
+unsafe extern "C-unwind" fn glob64(
+    pattern: usize,
+    flags: usize,
+    on_error: usize,
+    out: usize,
+) -> usize {
+    // SAFETY: on 64-bit machines, the two functions are the same.
+    unsafe { glob(pattern, flags, on_error, out) }
 }
 
 /// Programs use syscall(2) for the calls that older C libraries lack.

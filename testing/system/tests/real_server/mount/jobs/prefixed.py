@@ -27,6 +27,9 @@ absolute = directory.replace("ime://", f"ime://{sys.argv[1]}/")
 status = os.stat(f"{absolute}/inner/file")
 assert (status.st_size, status.st_nlink, status.st_mtime) == (4, 2, 2), status
 assert sorted(os.listdir(absolute)) == ["inner", "link", "twin"]
+found = (ctypes.c_size_t * 9)()
+assert libc.glob(f"{directory}/*i*".encode(), 0, None, found) == 0
+assert found[0] == len(os.listdir(directory))
 real = libc.realpath(f"{directory}/link".encode(), None)
 assert real.startswith(b"/"), real
 assert os.path.samefile(real, f"{directory}/inner/deep")
