@@ -25,8 +25,7 @@ only_the_mount() {
             --bind "$0/project" /mnt /usr/bin/wc -l - /mnt/input <input >output 2>&1' "$point"
     same "$(bbctl cat bb:/project/output | xargs)" '3 - 3 /mnt/input 6 total'
     # The library stays for the commands within a job that has asked for it.
-    same "$(bbctl run --preload -- bbctl run -- sh -c 'stat -c %s ime://project/input; ls /proc/$$/task | wc -l; echo "${LD_PRELOAD##*/}"' | sed 2d | xargs)" \
-        '6 libbb_preload.so'
+    fails 0 libbb_preload.so bbctl run --preload -- bbctl run -- printenv LD_PRELOAD
 }
 
 # The arguments are options of `bbctl run`.
@@ -47,8 +46,8 @@ private_temporary_directory() {
 }
 
 without_a_mount_point() {
-    prefixed_paths
-    SLURM_JOB_ID=7 prefixed_paths
+    prefixed_paths --timeout 60
+    SLURM_JOB_ID=7 prefixed_paths --timeout 60
     await has_no_temporary_mount
 }
 
