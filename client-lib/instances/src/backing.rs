@@ -21,7 +21,9 @@ pub fn choose(start: &Start) -> Result<Option<PathBuf>> {
         return Err(Error::new(libc::ENOTDIR, text));
     }
     match (&start.shape.backing, mount_point) {
-        (Some(path), _) => readable(path).map(Some).map_err(cannot("buffer", path)),
+        (Some(path), _) => {
+            readable(path).map(Some).map_err(cannot("use the backing directory", path))
+        }
         (None, _) if start.shape.scratch => Ok(None),
         (None, Some(path)) => beneath(path).map(Some),
         (None, None) => Err(invalid(format!("the instance has no backing directory; {CHOICES}"))),

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{CommandFactory, FromArgMatches, Parser};
 
+use crate::job::Served;
 use crate::options::Options;
 
 const OPTIONS_HELP: &str = "\
@@ -76,6 +77,9 @@ struct Arguments {
     /// Show all files as this user's, for a mount in a user namespace
     #[arg(long, hide = true, requires = "for_job")]
     own_ids: bool,
+    /// Refuse requests after the job's end, for a mount that other processes see
+    #[arg(long, hide = true, requires = "for_job")]
+    visible: bool,
     /// Write the manual page and the shell completions into a directory
     #[arg(long, value_name = "DIRECTORY", hide = true, exclusive = true)]
     write_documents: Option<PathBuf>,
@@ -115,7 +119,7 @@ enum Form {
 /// The two processes of a [job's mount](crate::job).
 pub enum JobRole<'a> {
     Keeper { point: &'a Path, bind: Option<&'a Path> },
-    Service { point: &'a Path, device: &'a str, shows_own_ids: bool },
+    Service(Served<'a>),
 }
 
 /// The program's name and arguments.
@@ -181,7 +185,12 @@ impl Invocation {
             return Some(JobRole::Keeper { point, bind: arguments.bind.as_deref() });
         }
         let device = arguments.device.as_deref().filter(|_| arguments.for_job)?;
-        Some(JobRole::Service { point, device, shows_own_ids: arguments.own_ids })
+        Some(JobRole::Service(Served {
+            point,
+            device,
+            shows_own_ids: arguments.own_ids,
+            is_visible: arguments.visible,
+        }))
     }
 
     /// The options of the mount. Those on the command line replace those in `ime-fuse.conf`.

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read;
 use std::mem::MaybeUninit;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bb_proto::meta::Credentials;
@@ -17,6 +17,7 @@ use rustix::process::{getegid, geteuid};
 
 use crate::caches::{Thread, ThreadName, Threads};
 use crate::id_map::IdMap;
+use crate::job::Witness;
 use crate::jobs::{Job, job_of};
 use crate::mount::{lock, now};
 
@@ -67,6 +68,8 @@ pub struct Callers {
     has_proc: bool,
     database: Mutex<BTreeMap<u32, (Instant, Vec<u32>)>>,
     tracks_jobs: bool,
+    /// Set for the visible mount of a job.
+    pub witness: OnceLock<Witness>,
 }
 
 impl Callers {
@@ -80,11 +83,13 @@ impl Callers {
             has_proc: own.to_string_lossy() == std::process::id().to_string(),
             database: Mutex::default(),
             tracks_jobs,
+            witness: OnceLock::new(),
         }
     }
 
     /// Looks up the caller of a request. This can block, so it runs on a FUSE thread.
     pub fn of(&self, threads: &Threads, request: &Request, umask: u32) -> Result<Caller, Errno> {
+        self.witness.get().map_or(Ok(()), Witness::check)?;
         let (own_uid, own_gid) = request.uid().zip(request.gid()).ok_or(Errno::EPERM)?;
         let ids = self.users.to_host(own_uid).zip(self.groups.to_host(own_gid));
         let (uid, gid) = ids.ok_or(Errno::EPERM)?;

@@ -53,9 +53,7 @@ fn main() -> ExitCode {
     if let Some(role) = invocation.job_role() {
         let result = match role {
             JobRole::Keeper { point, bind } => job::keep(point, bind),
-            JobRole::Service { point, device, shows_own_ids } => {
-                job::serve(point, device, shows_own_ids)
-            }
+            JobRole::Service(served) => job::serve(&served),
         };
         return result.map_or_else(|why| fail(why, 1), |()| ExitCode::SUCCESS);
     }

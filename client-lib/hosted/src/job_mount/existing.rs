@@ -30,11 +30,23 @@ pub fn mount_on(point: &Path) -> Option<MountEntry> {
     at(point).or_else(resolved).filter(MountEntry::is_of_buffer)
 }
 
+fn is_own(mount: &MountEntry) -> bool {
+    mount.options.contains(&format!("user_id={}", rustix::process::geteuid().as_raw()))
+}
+
+fn is_for_all_users(mount: &MountEntry) -> bool {
+    mount.options.iter().any(|option| option == "allow_other")
+}
+
+/// Whether the kernel lets this user enter a mount.
+pub(super) fn admits_user(mount: &MountEntry) -> bool {
+    is_own(mount) || is_for_all_users(mount)
+}
+
 /// Whether a mount is one of this user alone, and its program has been killed.
 pub fn is_left_behind(mount: &MountEntry) -> bool {
-    let owner = format!("user_id={}", rustix::process::geteuid().as_raw());
-    mount.options.contains(&owner)
-        && mount.options.iter().all(|option| option != "allow_other")
+    is_own(mount)
+        && !is_for_all_users(mount)
         && rustix::fs::statfs(&mount.path).is_err_and(|errno| errno == rustix::io::Errno::NOTCONN)
 }
 
@@ -49,19 +61,23 @@ pub(super) fn shows_cluster(mount: &MountEntry, config: &Config) -> bool {
         && (has_source_of(mount, config) || share_a_server(&known(), config))
 }
 
-/// A working mount of the configured cluster that belongs to no job. This asks no mount of another
-/// cluster, which may hang.
+/// Whether a job can rely on the mount on `point`: it works, admits this user, and ends with no
+/// other job.
+pub fn is_host_mount(point: &Path) -> bool {
+    let has_keeper =
+        || address(point).is_ok_and(|keeper| UnixStream::connect_addr(&keeper).is_ok());
+    mount_on(point).is_some_and(|mount| mount.root == Path::new("/") && admits_user(&mount))
+        && !has_keeper()
+        && cluster_of(point).is_some()
+}
+
+/// Such a mount of the configured cluster. This asks no mount of another cluster, which may hang.
 pub(super) fn host_mount(config: &Config) -> Option<MountEntry> {
-    let has_keeper = |mount: &MountEntry| {
-        address(&mount.path).is_ok_and(|address| UnixStream::connect_addr(&address).is_ok())
-    };
     mount_table::read().ok()?.into_iter().find(|mount| {
         mount.is_of_buffer()
-            && mount.root == Path::new("/")
             && has_source_of(mount, config)
             && mount_on(&mount.path).is_some_and(|top| top.id == mount.id)
-            && !has_keeper(mount)
-            && cluster_of(&mount.path).is_some()
+            && is_host_mount(&mount.path)
     })
 }
 

@@ -29,6 +29,10 @@ pub mod tag {
     pub const FOREIGN: u8 = b'f';
     /// The mount shows the same cluster, but ends with another job.
     pub const OTHER_JOB: u8 = b'o';
+    /// The keeper's child asks for a running process of the job, and the keeper's reply has its id.
+    pub const WITNESS: u8 = b'w';
+    /// The keeper tells its child that the job has ended, and that the mount is gone.
+    pub const ENDED: u8 = b'x';
     /// The mount cannot connect to the cluster, for the reason in the text.
     pub const UNREACHABLE: u8 = b'u';
     /// No mount is possible, for the reason in the text.

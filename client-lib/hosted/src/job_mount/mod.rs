@@ -20,11 +20,14 @@ use std::time::Duration;
 use bb_client::GROUPS_VARIABLE;
 use bb_client::config::Config;
 use bb_interpose::detached::Inherited;
+use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, statx};
 use rustix::thread::{
     CapabilitySet, CapabilitySets, LinkNameSpaceType, move_into_link_name_space, set_capabilities,
 };
 
-use self::existing::{cluster_of, host_mount, is_left_behind, mount_on, shows_cluster};
+use self::existing::{
+    admits_user, cluster_of, host_mount, is_left_behind, mount_on, shows_cluster,
+};
 use self::message::{Message, address, check_peer, cluster_key, tag};
 use self::view::View;
 use crate::syscalls;
@@ -61,8 +64,8 @@ pub enum Failure {
     },
     /// The host has none, and the setting `auto_mount` is off.
     Declined,
-    /// The program must not run, because the mount point shows another cluster, or the cluster does
-    /// not admit the mount.
+    /// The program must not run, because the mount point is a file or shows another cluster, or the
+    /// cluster does not admit the mount.
     Refused(String),
 }
 
@@ -109,6 +112,10 @@ impl Request<'_> {
             std::env::remove_var(view::STAMP);
         }
         let point = self.point()?;
+        if is_other_than_directory(&point) {
+            let why = format!("the mount point {} is not a directory", point.display());
+            return Err(Failure::Refused(why));
+        }
         let key = cluster_key(self.config, &point);
         let descriptors = self.obtain(&point, &key)?;
         // SAFETY: as above.
@@ -208,7 +215,9 @@ impl Request<'_> {
         if let Some(mount) = mount_on(point) {
             let found = match UnixStream::connect_addr(&address(&mount.path)?) {
                 Ok(keeper) => self.exchange(&keeper, key)?,
-                Err(_) if is_left_behind(&mount) => Message::new(tag::OTHER_JOB, ""),
+                Err(_) if !admits_user(&mount) || is_left_behind(&mount) => {
+                    Message::new(tag::OTHER_JOB, "")
+                }
                 // A keeper has just ended, and its mount with it.
                 Err(error) if mount_on(point).is_none() => return Err(error),
                 Err(_) if shows_cluster(&mount, self.config) => Message::new(tag::MOUNTED, ""),
@@ -262,6 +271,12 @@ impl Request<'_> {
             reply => reply,
         }
     }
+}
+
+/// This sends no request to a mount, which would wait while its cluster is down.
+fn is_other_than_directory(path: &Path) -> bool {
+    let status = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE);
+    status.is_ok_and(|status| !FileType::from_raw_mode(status.stx_mode.into()).is_dir())
 }
 
 fn seconds_since_boot() -> u64 {

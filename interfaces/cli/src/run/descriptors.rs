@@ -125,9 +125,33 @@ impl Inherited {
         self.of_caller.as_ref().is_none_or(|paths| paths.contains(&descriptor.path))
     }
 
+    /// The shell opens `>/bb/out` before the mount exists, and so creates a local file that it hides.
+    fn check_none_is_beneath(&self, point: &Path, view: &View) -> Result<(), CommandError> {
+        let is_hidden = |open: &&Descriptor| {
+            open.path.starts_with(point)
+                && open.flags & OFlags::ACCMODE != OFlags::RDONLY
+                && !self.is_shared(open)
+                && is_covered(open, view)
+        };
+        let Some(hidden) = self.descriptors.iter().find(is_hidden) else { return Ok(()) };
+        let why = format!(
+            "descriptor {} writes to the local file '{}', which the job's mount hides; remove that \
+             file, and redirect inside the job instead",
+            hidden.fd,
+            hidden.path.display()
+        );
+        Err(CommandError::new(libc::EXDEV, why))
+    }
+
     /// Makes each descriptor agree with its name in the job. Fails if one would show other data.
     pub fn follow(&self, view: &View) -> Result<(), CommandError> {
-        let Ok(backing) = Path::new(&view.backing).canonicalize() else { return Ok(()) };
+        let backing = Path::new(&view.backing).canonicalize().ok();
+        let point = view.point.canonicalize().unwrap_or_else(|_| view.point.clone());
+        let is_one_path = backing.as_ref() == Some(&point);
+        if !is_one_path {
+            self.check_none_is_beneath(&point, view)?;
+        }
+        let Some(backing) = backing else { return Ok(()) };
         let candidates = self.descriptors.iter().filter(|open| open.path.starts_with(&backing));
         let mut moved: Vec<(&Descriptor, File)> = Vec::new();
         for descriptor in candidates.filter(|open| is_covered(open, view)) {
@@ -139,7 +163,6 @@ impl Inherited {
                 ))
             };
             // With a mount point of its own, the caller goes on to use the backing path directly.
-            let is_one_path = view.point.canonicalize().is_ok_and(|point| point == backing);
             if descriptor.metadata.is_file() && (self.is_shared(descriptor) || !is_one_path) {
                 descriptor.sync().map_err(refused)?;
                 continue;

@@ -8,6 +8,7 @@ use std::io;
 use std::path::PathBuf;
 use std::process::Command;
 
+use bb_hosted::job_mount::existing::is_host_mount;
 use bb_staging::session::Session;
 use clap::Args;
 
@@ -37,7 +38,7 @@ impl Plan {
         };
         let doing = format!("find the backing file system's directory {}", backing.display());
         let backing = backing.canonicalize().map_err(failed(&doing))?;
-        let whole = || mounts.table.iter().filter(|mount| mount.is_whole());
+        let whole = || mounts.table.iter().filter(|mount| is_host_mount(&mount.path));
         let mount = whole().find(|mount| mount.path == backing).or_else(|| whole().next());
         Ok(Self { backing_path: Some(backing), host_mount: mount.map(|mount| mount.path.clone()) })
     }

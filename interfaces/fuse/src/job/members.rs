@@ -1,23 +1,21 @@
 //! Answers the processes of a job, and waits until all of them have exited.
 
+use std::os::fd::AsFd;
 use std::os::unix::net::UnixListener;
-use std::path::Path;
 use std::time::Duration;
 
 use bb_hosted::job_mount::job;
 use bb_hosted::job_mount::message::{Message, check_peer, tag};
-use bb_hosted::job_mount::view::{STAMP, stamp};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
+use super::processes::{exit_of, is_running};
 use super::service::Service;
+use super::visible::Visible;
 
 /// A member sends its request directly after it has connected.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// The interval of the checks for a member's exit, before Linux 5.3.
-const CHECK_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 200_000_000 };
-/// The interval of the attempts to remove a mount that is still in use. Each starts a program.
-const UNMOUNT_INTERVAL: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
+/// The interval of the checks without a descriptor for a process's exit, as before Linux 5.3.
+const CHECK_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 500_000_000 };
 /// The list is cleared of exited processes whenever it has grown by this many.
 const SWEEP_STEP: usize = 1_024;
 
@@ -26,81 +24,50 @@ pub struct Members {
     /// The cluster and the mount point.
     cluster: String,
     job: String,
-    /// For a visible mount, the entry that its processes have in their environment.
-    heir_variable: Option<String>,
     processes: Vec<i32>,
-}
-
-/// The directories in /proc of a process's threads. The main thread may have exited before the others.
-fn threads(pid: i32) -> impl Iterator<Item = std::path::PathBuf> {
-    let entries = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
-    entries.map(|entry| entry.path())
-}
-
-/// A zombie has exited, but its parent may never collect it.
-fn is_running(pid: i32) -> bool {
-    threads(pid).any(|thread| {
-        let stat = std::fs::read(thread.join("stat")).unwrap_or_default();
-        memchr::memrchr(b')', &stat).is_some_and(|end| !stat[end..].starts_with(b") Z"))
-    })
-}
-
-fn has_variable(pid: i32, wanted: &str) -> bool {
-    let environments = threads(pid).filter_map(|thread| std::fs::read(thread.join("environ")).ok());
-    // The first thread has none if it has exited.
-    environments.take(2).any(|environment| {
-        environment.split(|byte| *byte == 0).any(|entry| entry == wanted.as_bytes())
-    })
 }
 
 impl Members {
     pub fn new(listener: UnixListener, cluster: String) -> Result<Self, String> {
-        let mut members = Self {
-            listeners: Vec::new(),
-            cluster,
-            job: job::key(),
-            heir_variable: None,
-            processes: Vec::new(),
-        };
+        let mut members =
+            Self { listeners: Vec::new(), cluster, job: job::key(), processes: Vec::new() };
         members.listen(listener)?;
         Ok(members)
     }
 
-    fn listen(&mut self, listener: UnixListener) -> Result<(), String> {
+    pub fn listen(&mut self, listener: UnixListener) -> Result<(), String> {
         listener.set_nonblocking(true).map_err(|error| format!("cannot listen: {error}"))?;
         self.listeners.push(listener);
         Ok(())
     }
 
-    /// Also answers the processes that find the mount on `point`, and waits for those that inherit it.
-    pub fn add_visible(
+    /// Sends `reply` to each process that asks. Returns when the job has no process left. The kernel
+    /// itself keeps a private mount for its last process, but not a `visible` one.
+    pub fn serve(
         &mut self,
-        listener: Option<UnixListener>,
-        point: &Path,
-    ) -> Result<(), String> {
-        self.heir_variable = stamp(point).map(|stamp| format!("{STAMP}={stamp}"));
-        listener.map_or(Ok(()), |listener| self.listen(listener))
-    }
-
-    /// Sends `reply` to each process that asks. Returns when the job has no process left.
-    pub fn serve(&mut self, reply: &mut Message, mut service: Option<&mut Service>) {
+        mut reply: Message,
+        service: &mut Option<Service>,
+        visible: Option<&Visible>,
+    ) {
         loop {
-            if reply.tag == tag::MOUNTED && service.as_deref_mut().is_some_and(Service::has_exited)
-            {
-                *reply = Message::new(tag::FAILED, "the bbfs of this job has been killed");
+            let is_asked = service.as_ref().map(Service::has_question);
+            if matches!(is_asked, Some(Err(_))) {
+                *service = None;
+                reply = Message::new(tag::FAILED, "the bbfs of this job has been killed");
             }
-            self.admit(reply);
+            self.admit(&mut reply);
             while self.processes.pop_if(|pid| !is_running(*pid)).is_some() {}
-            // A scan can miss a process that is calling exec, or whose parent exits during the scan.
-            for _ in 0..2 {
-                if self.processes.is_empty() {
-                    self.processes = self.heirs();
-                }
+            if self.processes.is_empty() {
+                self.processes = visible.map(Visible::heirs).unwrap_or_default();
             }
-            match self.processes.last() {
-                Some(pid) => self.await_request_or_exit(*pid),
-                None => return,
+            let witness = self.processes.last().copied();
+            if witness.is_none() && !visible.is_some_and(Visible::is_in_use) {
+                return;
             }
+            if let (Some(service), Some(Ok(true))) = (&service, is_asked) {
+                service.name_witness(witness);
+            }
+            self.await_news(witness, service.as_ref());
         }
     }
 
@@ -136,30 +103,13 @@ impl Members {
         (job != self.job).then_some(tag::OTHER_JOB)
     }
 
-    /// The processes that have inherited a visible mount from a member.
-    fn heirs(&self) -> Vec<i32> {
-        let Some(variable) = &self.heir_variable else { return Vec::new() };
-        let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-        entries
-            .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-            .filter(|pid| has_variable(*pid, variable))
-            .collect()
-    }
-
-    fn requests(&self) -> impl Iterator<Item = PollFd<'_>> {
-        self.listeners.iter().map(|socket| PollFd::new(socket, PollFlags::IN))
-    }
-
-    /// Waits for a request, or until the next attempt to unmount.
-    pub fn await_request(&self) {
-        let _ = poll(&mut self.requests().collect::<Vec<_>>(), Some(&UNMOUNT_INTERVAL));
-    }
-
-    fn await_request_or_exit(&self, pid: i32) {
-        let process = Pid::from_raw(pid).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
-        let exit = process.iter().map(|process| PollFd::new(process, PollFlags::IN));
-        let mut all: Vec<PollFd<'_>> = self.requests().chain(exit).collect();
+    /// Waits for a request, a question of the service, or the exit of a process.
+    fn await_news(&self, pid: Option<i32>, service: Option<&Service>) {
+        let exit = pid.and_then(exit_of);
+        let requests = self.listeners.iter().map(AsFd::as_fd);
+        let all = requests.chain(service.map(AsFd::as_fd)).chain(exit.as_ref().map(AsFd::as_fd));
+        let mut all: Vec<_> = all.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)).collect();
         // The caller checks again after any outcome.
-        let _ = poll(&mut all, process.is_none().then_some(&CHECK_INTERVAL));
+        let _ = poll(&mut all, exit.is_none().then_some(&CHECK_INTERVAL));
     }
 }

@@ -4,16 +4,20 @@
 //! | module | purpose |
 //! |---|---|
 //! | `members` | answering the job's processes, and waiting for their end |
+//! | `processes` | finding those processes |
 //! | `namespace` | the private mount |
 //! | `backing` | showing the backing file system through a private mount |
 //! | `visible` | the mount that all processes of the host see |
 //! | `service` | the keeper's child, which serves the mount |
+//! | `witness` | refusing requests after the job's end |
 
 mod backing;
 mod members;
 mod namespace;
+mod processes;
 mod service;
 mod visible;
+mod witness;
 
 use std::os::fd::{FromRawFd, OwnedFd};
 use std::os::unix::net::UnixListener;
@@ -26,8 +30,9 @@ use bb_hosted::job_mount::message::{Message, cluster_key, tag};
 use self::members::Members;
 use self::namespace::Private;
 use self::service::Service;
-pub use self::service::serve;
+pub use self::service::{Served, serve};
 use self::visible::Visible;
+pub use self::witness::Witness;
 
 /// A batch system sends these to all processes of a job, which may then still save a checkpoint.
 const IGNORED_SIGNALS: [i32; 6] =
@@ -65,22 +70,18 @@ pub fn keep(point: &Path, bind: Option<&Path>) -> Result<(), String> {
     // The job may want to remove its working directory.
     let _ = std::env::set_current_dir("/");
     match started {
-        Err(mut refusal) => members.serve(&mut refusal, None),
+        Err(refusal) => members.serve(refusal, &mut None, None),
         Ok((Kind::Private(private), mut service)) => {
             let descriptors = private.namespaces;
-            let mut ready = Message { descriptors, ..Message::new(tag::MOUNTED, "") };
-            // The kernel keeps a private mount for its last process.
-            members.serve(&mut ready, service.as_mut());
+            let ready = Message { descriptors, ..Message::new(tag::MOUNTED, "") };
+            members.serve(ready, &mut service, None);
         }
         Ok((Kind::Visible(mut visible), mut service)) => {
-            members.add_visible(visible.take_listener(), point)?;
-            let mut ready = Message::new(tag::MOUNTED, "");
-            members.serve(&mut ready, service.as_mut());
+            visible.take_listener().map(|listener| members.listen(listener)).transpose()?;
+            members.serve(Message::new(tag::MOUNTED, ""), &mut service, Some(&visible));
             // The sockets are still open, so that a new job waits for the end of this mount.
-            while !visible.unmount_if_unused() {
-                members.await_request();
-                members.serve(&mut ready, service.as_mut());
-            }
+            drop(visible);
+            service.inspect(Service::report_end);
         }
     }
     Ok(())
@@ -115,9 +116,11 @@ fn prepare(point: &Path, config: &Config, bind: Option<&Path>) -> Result<Prepare
 /// Returns when the mount answers requests.
 fn start(point: &Path, prepared: Prepared) -> Result<(Kind, Option<Service>), Message> {
     let Prepared { fuse, device, mut kind } = prepared;
-    let shows_own_ids = matches!(&kind, Kind::Private(private) if private.has_user_namespace());
-    let service =
-        fuse.map(|fuse| Service::start(point, fuse, &device, shows_own_ids)).transpose()?;
+    let option = match &kind {
+        Kind::Private(private) => private.has_user_namespace().then_some("--own-ids"),
+        Kind::Visible(_) => Some("--visible"),
+    };
+    let service = fuse.map(|fuse| Service::start(point, fuse, &device, option)).transpose()?;
     if let Kind::Private(private) = &mut kind {
         private.await_backing().map_err(failure)?;
     }

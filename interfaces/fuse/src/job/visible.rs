@@ -11,9 +11,10 @@ use std::time::Duration;
 use bb_hosted::job_mount::existing::{is_left_behind, mount_on};
 use bb_hosted::job_mount::message::{Message, address};
 use bb_hosted::job_mount::temporary::is_temporary;
+use bb_hosted::job_mount::view::{STAMP, stamp};
 use bb_runtime::mount_table;
 
-use super::{Kind, Prepared};
+use super::{Kind, Prepared, processes};
 use crate::mount_point::{MountPoint, device_of};
 
 const HELPER: &str = "fusermount3";
@@ -27,6 +28,8 @@ pub struct Visible {
     /// The mount point, without symbolic links.
     path: PathBuf,
     device: String,
+    /// The entry that the job's processes have in their environment.
+    variable: String,
     /// Processes that find the mount ask here whether it belongs to their job.
     listener: Option<UnixListener>,
 }
@@ -36,15 +39,18 @@ impl Visible {
         self.listener.take()
     }
 
-    /// Returns false if a process still has a file or its working directory on the mount. Such a
-    /// process may have dropped the job's variables.
-    pub fn unmount_if_unused(&self) -> bool {
-        if device_of(&self.path).as_ref() != Some(&self.device) {
-            return true;
-        }
-        let output = Command::new(HELPER).args(["-u", "--"]).arg(&self.path).output();
-        !output
-            .is_ok_and(|output| String::from_utf8_lossy(&output.stderr).contains("resource busy"))
+    /// The processes that have inherited the mount from a member.
+    pub fn heirs(&self) -> Vec<i32> {
+        let scan = || -> Vec<i32> {
+            processes::all().filter(|pid| processes::has_variable(*pid, &self.variable)).collect()
+        };
+        // A scan can miss a process that is calling exec, or whose parent exits during the scan.
+        Some(scan()).filter(|found| !found.is_empty()).unwrap_or_else(scan)
+    }
+
+    /// Whether any process uses the mount. It may have dropped the job's variables.
+    pub fn is_in_use(&self) -> bool {
+        processes::all().any(|pid| processes::uses_mount(pid, &self.path, &self.device))
     }
 }
 
@@ -101,8 +107,12 @@ fn mount(path: &Path, source: &str) -> Result<Prepared, String> {
     }
     let fuse = run_helper(path, source).map_err(|error| format!("{HELPER}: {error}"))?;
     let device = device_of(path).unwrap_or_default();
-    let visible =
-        Visible { path: path.to_owned(), device: device.clone(), listener: Some(listener) };
+    let visible = Visible {
+        path: path.to_owned(),
+        device: device.clone(),
+        variable: format!("{STAMP}={}", stamp(path).unwrap_or_default()),
+        listener: Some(listener),
+    };
     Ok(Prepared { fuse: Some(fuse), device, kind: Kind::Visible(visible) })
 }
 

@@ -61,7 +61,8 @@ endings() {
 failed_sync() {
     make_data
     mkdir saved
-    fails 74 /result on_saved --name kept --timeout 5 -- sh -ec "$lazily"'
+    # A private mount would cover the backing directory.
+    fails 74 /result on_saved --no-mount --name kept --timeout 5 -- sh -ec "$lazily"'
         cp data /bb/result
         mv saved/result moved'
     same "$(status '"\(.state) \(.attached)"')" 'unsaved false'
@@ -194,7 +195,7 @@ survivors() {
     bbctl adhoc start --backing saved
     BB_INSTANCE=default bbfs mnt
     on_default sh -c "$lazily"
-    fails 1 'instance has ended' on_default timeout 100 python3 -c '
+    fails 1 'instance has ended' bbctl adhoc run --preload --name default --mount-point /bb -- timeout 100 python3 -c '
 import os, time
 file = os.open("/bb/open", os.O_WRONLY | os.O_CREAT)
 os.write(file, b"acknowledged")

@@ -57,3 +57,38 @@ with_little_virtual_memory() {
     (ulimit -v $((383 << 10)) && fails 0 'virtual memory' bbctl run --mount-point own -- true)
     (ulimit -v $((383 << 10)) && fails 1 'virtual memory' bbfs own)
 }
+
+# The keeper is slow, so the mount is still there when the script removes its mount point.
+removed_mount_point() {
+    local keeper
+    mkdir removed
+    bbctl run --mount-point removed -- sh -c 'echo kept >removed/project/kept; pkill -STOP -x burstbay-mount'
+    keeper=$(pgrep -x burstbay-mount -r T)
+    (sleep 0.5 && kill -s CONT "$keeper") &
+    rm -rf removed
+    same "$(bbctl cat bb:/project/kept)" kept
+}
+
+# Only its own user can enter a visible mount, and it ends with its job.
+beside_a_visible_mount() {
+    local user job
+    install -d -o 4242 -m 777 "$SITE/open"
+    alice bbctl run --mount-point "$SITE/open" -- sh -c 'touch started; exec sleep 600' &
+    await rm "$SITE/home/4242/started" 2>/dev/null
+    for user in bob alice; do
+        for job in '--timeout 60' --one-path "--mount-point $SITE/open"; do
+            # shellcheck disable=SC2086 # a list of words
+            PBS_JOBID=1 "$user" bbctl run $job -- sh -ec 'ls ime://project
+                test "$(stat -c %d ime://)" != "$0"' "$(alice stat -c %d "$SITE/open")"
+        done
+    done
+}
+
+# The shell has opened these before the mount exists.
+unusable_mount_points() {
+    mkdir early
+    touch file
+    fails 125 'not a directory' bbctl run --mount-point file -- true
+    bbctl run --mount-point early -- true >early/out 2>errors && return 1
+    grep -q "which the job's mount hides" errors
+}

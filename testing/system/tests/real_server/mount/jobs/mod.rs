@@ -34,6 +34,11 @@ fn real_mount_outlives_other_jobs_and_the_main_thread() {
 }
 
 #[test]
+fn real_visible_mount_serves_only_its_running_job() {
+    run("alice removed_mount_point; alice unusable_mount_points; beside_a_visible_mount");
+}
+
+#[test]
 fn real_job_under_a_memory_limit_gets_a_mount_or_the_reason() {
     run("alice with_little_virtual_memory");
 }
