@@ -28,10 +28,9 @@ pub fn enter_mount() {
     if VIEW.is_some() || std::env::var_os(STAMP).is_some_and(|stamp| stamp == ENTERING) {
         return;
     }
-    // Slurm runs its TaskProlog and TaskEpilog with the task's variables, also if the cluster is down.
-    if std::env::var_os("SLURM_SCRIPT_CONTEXT")
-        .is_some_and(|context| context.as_bytes().ends_with(b"_task"))
-    {
+    // Slurm's TaskEpilog has the task's variables, and must run even if the cluster is down. The value
+    // for the TaskProlog stays in the task's own environment.
+    if std::env::var_os("SLURM_SCRIPT_CONTEXT").is_some_and(|context| context == "epilog_task") {
         return;
     }
     // A sandbox without /proc can neither mount nor start the program again.

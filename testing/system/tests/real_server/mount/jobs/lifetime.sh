@@ -4,7 +4,8 @@
 
 # Kills all processes with this entry in their environment, as a scheduler does through a cgroup.
 kill_job() {
-    { grep -lzxF "$1" /proc/[0-9]*/environ 2>/dev/null || true; } | cut -d / -f 3 | xargs kill -s KILL
+    # Some end by themselves after the first.
+    grep -lzxF "$1" /proc/[0-9]*/environ 2>/dev/null | cut -d / -f 3 | xargs kill -s KILL 2>/dev/null || true
 }
 
 first_job() { exec env TEST_JOB=first "$@" bbctl run --mount-point own -- sh -c 'touch started; exec sleep 600'; }
@@ -78,7 +79,7 @@ beside_a_visible_mount() {
     for user in bob alice; do
         for job in '--timeout 60' --one-path "--mount-point $SITE/open"; do
             # shellcheck disable=SC2086 # a list of words
-            PBS_JOBID=1 "$user" bbctl run $job -- sh -ec 'ls ime://project
+            PBS_JOBID=1 "$user" bbctl run $job -- sh -ec 'ls ime://
                 test "$(stat -c %d ime://)" != "$0"' "$(alice stat -c %d "$SITE/open")"
         done
     done
