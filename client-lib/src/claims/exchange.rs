@@ -243,6 +243,8 @@ impl Exchange {
         claims.renew(now, TruncateEpoch(0));
         let reply = ClaimReply { tickets: vec![0; self.wants.len()], ..ClaimReply::default() };
         self.answer(&reply, holder, &mut claims);
+        // The pages that the calls now read must be dropped again, and that task may be asleep.
+        holder.changed.notify_all();
     }
 
     fn has(&self, want: &Rc<Want>) -> bool {

@@ -136,9 +136,9 @@ macro_rules! export {
         ) -> usize {
             static NEXT: Next = Next::new(concat!(stringify!($name), "\0"));
             let next = NEXT.address_of_any_version();
+            let words = [a, b, c, d, e, f];
             // SAFETY: the C caller must meet the requirements in the function's manual page.
-            let result =
-                unsafe { $with([a, b, c, d, e, f], &$positions, |words| call_at(next, words)) };
+            let result = unsafe { $with(words, &$positions, |all| call_at(next, all)) };
             result.unwrap_or_else(|error| Fails::$fails.with(error))
         }
     )+)*};
