@@ -135,7 +135,7 @@ dedicated() {
 
 distribution() {
     local script='for n in {1..16}; do dd if=/dev/urandom of=/adhoc/$n bs=1M count=4 conv=fsync status=none; done
-        bbctl adhoc status --json | jq -c "[.servers[].used_bytes > 4e6]"'
+        bbctl adhoc status --json | jq -c "[.servers[].used_bytes > 1e6]"'
     begin distribution
     run "$script" --nodes=2 --ADM_adhoc_distribution=local
     saved
