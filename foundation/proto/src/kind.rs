@@ -442,7 +442,9 @@ kinds! {
     ClaimWatch = 195: 18, Partition, Examined, Any, Files, None;
     /// Lists the holders of a partition for its next primary. Target: the partition.
     ClaimHandover = 196: 18, Partition, None, Server, Files, None;
-    // Clients of protocol 21 send the kind 197, which must stay unsupported.
+    /// A mount of protocol 21 asks whether open files have changed. The empty reply makes it drop their
+    /// pages. Target: partition of (each file, region 0).
+    FileChanges = 197: 18, Partition, Examined, Any, Files, None;
 
     /// A member asks which blocks some of its devices must have. Target: home.
     ExpectedBlocks = 198: 19, Partition, Examined, Server, Partitions, None;
@@ -507,5 +509,33 @@ mod tests {
         let released = Kind::ALL.iter().filter(|kind| kind.first_version() <= 10);
         let count = |caller| released.clone().filter(|kind| kind.caller() == caller).count();
         assert_eq!([Caller::Server, Caller::Admin, Caller::Varies].map(count), [41, 7, 7]);
+    }
+
+    /// A server closes the connection at an unknown kind, and the client then retries without end.
+    #[test]
+    fn kinds_of_the_last_release_still_decode() {
+        for value in [
+            1..=3,
+            16..=28,
+            32..=34,
+            48..=54,
+            56..=59,
+            64..=78,
+            80..=85,
+            91..=98,
+            100..=100,
+            105..=134,
+            142..=145,
+            147..=147,
+            160..=160,
+            170..=177,
+            180..=183,
+            190..=203,
+        ]
+        .into_iter()
+        .flatten()
+        {
+            assert!(Kind::from_wire(value).is_some(), "kind {value}");
+        }
     }
 }

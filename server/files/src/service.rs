@@ -206,6 +206,7 @@ impl FileService {
                 Kind::ClaimWatch => {
                     encode(&self.serve_claim_watch(&partition, peer, &decode(body)?).await?)
                 }
+                Kind::FileChanges => encode(&Done {}),
                 Kind::ReadersWatch => {
                     encode(&self.serve_readers_watch(peer, &decode(body)?).await?)
                 }
