@@ -54,7 +54,8 @@ pub fn check() -> Outcome {
     };
     let mount_tests = "../../testing/system/tests/real_server/mount";
     let user_test = "../../testing/system/tests/real_server/changed_user.py";
-    let sources = [".", "../../bench/python", mount_tests, user_test];
+    let rename_test = "../../testing/system/tests/real_server/native_api/renamed_directories.py";
+    let sources = [".", "../../bench/python", mount_tests, user_test, rename_test];
     let sources =
         sources.into_iter().chain(["--no-cache", "--config=ruff.toml", "--exclude=mappings.py"]);
     run(tool("ruff").args(["format", "--check"]).args(sources.clone()))?;

@@ -340,8 +340,9 @@ fn copy_through_instance(mut bbctl: Command) -> String {
         cp source /bb/file
         cmp source /bb/file"#;
     bbctl.args(
-        "adhoc run --scratch --net-if ib0-verbs --memory 320MiB --mount-point /bb --".split(' '),
+        "adhoc run --scratch --net-if ib0-verbs --memory 320MiB --mount-point /bb".split(' '),
     );
+    bbctl.args(["--preload", "--no-mount", "--"]);
     bbctl.args(["sh", "-c", script]).current_dir(home.path());
     bbctl.env("BB_INSTANCE_HOME", home.path().join("instances"));
     bbctl.env("BB_CONNECT_TIMEOUT", "60").env("BB_TRAFFIC_CLASS", "106");

@@ -49,7 +49,16 @@ def snapshot(top: str) -> str:
 
 def use(at: int | None) -> None:
     """Reads and changes the old directory, through the descriptor `at` or the working directory."""
-    for path in ["state", "./sub/f", "sub/deep/f", "link", "down/f", "down/../f", "up", "../sibling"]:
+    for path in [
+        "state",
+        "./sub/f",
+        "sub/deep/f",
+        "link",
+        "down/f",
+        "down/../f",
+        "up",
+        "../sibling",
+    ]:
         assert read(path, at) == "old", path
         assert os.stat(path, dir_fd=at).st_size == 3, path
         os.chmod(path, 0o640, dir_fd=at)
@@ -90,9 +99,14 @@ def rotate(name: str, rename, moves_ancestor: bool) -> None:
                 assert entry == "deep" or os.lstat(f"{other}/{entry}").st_size == size, entry
     use(None)
     use(directory)
-    assert shell("cat state sub/f ../sibling; echo child >by-child; env pwd -P") == f"oldoldold{now}\n"
+    assert (
+        shell("cat state sub/f ../sibling; echo child >by-child; env pwd -P") == f"oldoldold{now}\n"
+    )
     action = (os.POSIX_SPAWN_OPEN, 1, "by-spawn", os.O_WRONLY | os.O_CREAT, 0o644)
-    assert os.waitpid(os.posix_spawn("/bin/echo", ["echo"], os.environ, file_actions=[action]), 0)[1] == 0
+    assert (
+        os.waitpid(os.posix_spawn("/bin/echo", ["echo"], os.environ, file_actions=[action]), 0)[1]
+        == 0
+    )
     assert (read(f"{now}/by-child"), read(f"{now}/by-spawn")) == ("child\n", "\n")
     assert os.getcwd() == os.readlink("/proc/self/cwd") == now
     assert os.readlink(f"/proc/self/fd/{directory}") == now
