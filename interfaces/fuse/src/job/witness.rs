@@ -4,6 +4,7 @@
 //! temporary mount point would delete the files of the buffer. Before each request on a name, the
 //! mount therefore checks that a process of the job, the *witness*, is still running.
 
+use std::io::ErrorKind;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::sync::Mutex;
@@ -61,18 +62,43 @@ impl Witness {
             }
             // The keeper's last message can precede the question.
             let _ = Message::new(tag::WITNESS, "").send(&self.keeper);
-            *job = match Message::receive(&self.keeper) {
-                Ok(Message { tag: tag::WITNESS, text, .. }) => match text.parse() {
-                    Ok(pid) => Job::Running { pid, exit: exit_of(pid) },
-                    // The mount is in use, but the keeper knows no process that will keep using it.
-                    Err(_) => return Ok(()),
-                },
-                Ok(_) => Job::Ended,
-                Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {
-                    return Err(Errno::EIO);
-                }
-                Err(_) => Job::Unwatched,
-            };
+            let Some(answer) = self.receive_answer()? else { return Ok(()) };
+            *job = answer;
         }
+    }
+
+    /// Returns `None` if the mount is in use, but the keeper knows no process that will keep using it.
+    fn receive_answer(&self) -> Result<Option<Job>, Errno> {
+        Ok(match Message::receive(&self.keeper) {
+            Ok(Message { tag: tag::WITNESS, text, .. }) => {
+                text.parse().ok().map(|pid| Job::Running { pid, exit: exit_of(pid) })
+            }
+            Ok(_) => Some(Job::Ended),
+            Err(error) if error.kind() == ErrorKind::WouldBlock => return Err(Errno::EIO),
+            // The keeper has exited without reading the question. Its last message is still there.
+            Err(error) if error.kind() == ErrorKind::ConnectionReset => Some(Job::Unknown),
+            Err(_) => Some(Job::Unwatched),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
+
+    use super::*;
+
+    #[test]
+    fn end_counts_although_the_keeper_has_left_a_question_unread() {
+        let (ours, theirs) =
+            socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)
+                .unwrap();
+        let witness = Witness::new(ours.into());
+        let keeper = UnixStream::from(theirs);
+        Message::new(tag::WITNESS, "").send(&witness.keeper).unwrap();
+        Message::new(tag::ENDED, "").send(&keeper).unwrap();
+        drop(keeper);
+        assert_eq!(witness.receive_answer().map(|job| matches!(job, Some(Job::Unknown))), Ok(true));
+        assert_eq!(witness.check(), Err(Errno::ESTALE));
     }
 }
