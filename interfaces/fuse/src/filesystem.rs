@@ -202,11 +202,9 @@ impl Filesystem for Bbfs {
             | InitFlags::FUSE_CACHE_SYMLINKS
             | InitFlags::FUSE_HANDLE_KILLPRIV_V2
             | InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP;
-        let mut granted = wanted & config.capabilities();
-        if !granted.contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP) {
-            // Writable opens then use the page cache. With this, the kernel asks before it reads.
-            granted |= InitFlags::FUSE_AUTO_INVAL_DATA & config.capabilities();
-        }
+        // With this, the kernel asks for an expired size before it reads cached pages. A short read
+        // does not reliably lower the size after another host's truncate.
+        let granted = (wanted | InitFlags::FUSE_AUTO_INVAL_DATA) & config.capabilities();
         let refused = |flags| std::io::Error::other(format!("FUSE lacks {flags:?}"));
         config.add_capabilities(granted).map_err(refused)?;
         self.0

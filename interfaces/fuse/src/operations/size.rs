@@ -5,7 +5,6 @@
 //! the size by a notification, which always takes effect. Only the reply can lower a size.
 
 use std::ops::Range;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use fuser::{Errno, FileAttr};
@@ -16,7 +15,7 @@ use crate::attributes::to_kernel;
 use crate::mount::lock;
 use crate::nodes::Node;
 
-/// How long an old kernel may read a file without writers from its cache before it asks again.
+/// How long the kernel may read a file without writers from its cache before it asks again.
 const READER_SIZE_TTL: Duration = Duration::from_secs(1);
 
 /// A notification raises the size at once, but then waits for the lock of the last page. A read of
@@ -119,9 +118,7 @@ impl FileCall {
         } else {
             node.kernel.note_extension(size);
         }
-        let is_asked_at_each_read = !self.mount.can_map_direct_files.load(Ordering::Relaxed)
-            && node.writers == 0
-            && node.cached_opens == node.opens;
+        let is_asked_at_each_read = node.writers == 0 && node.cached_opens == node.opens;
         let may_keep =
             is_asked_at_each_read && (node.unclaimed_opens == node.opens || file.adopt_pages());
         let ttl = if may_keep { READER_SIZE_TTL } else { Duration::ZERO };
