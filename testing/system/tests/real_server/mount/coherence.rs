@@ -15,7 +15,7 @@ use crate::support::{TestCluster, random};
 const CALLS: u32 = 600;
 
 /// Makes random calls on both mounts in turn, and compares each result with a local file's.
-fn compare_with_a_local_file(mounts: &[TestMount; 2], name: &str) {
+fn compare_with_a_local_file(mounts: &[TestMount; 2], name: &str, mut random: fastrand::Rng) {
     let open = |mount: &TestMount, appends: bool| -> File {
         let mut options = OpenOptions::new();
         options.read(!appends).write(true).append(appends).create(true).truncate(false);
@@ -27,7 +27,6 @@ fn compare_with_a_local_file(mounts: &[TestMount; 2], name: &str) {
     let appenders = mounts.each_ref().map(|mount| open(mount, true));
     println!("comparing {name}");
     let mut model = Vec::new();
-    let mut random = random();
     let mut host = 0;
     for call in 0..CALLS {
         if random.u8(..3) == 0 {
@@ -136,7 +135,10 @@ fn real_writers_on_two_mounts_agree_without_fsync() {
         [("new", TestMount::new as fn(_, _) -> _), ("old", TestMount::on_old_kernel)]
     {
         let mounts = [(); 2].map(|()| start(&cluster, &[]));
-        compare_with_a_local_file(&mounts, name);
+        compare_with_a_local_file(&mounts, name, random());
+        // With this seed, a reader reads across the end of a file that the other host has truncated.
+        let truncating = fastrand::Rng::with_seed(2_881_470_531_577_652_084);
+        compare_with_a_local_file(&mounts, &format!("{name}-truncated"), truncating);
         take_over_from_the_only_writer(&mounts, &format!("{name}-only"));
         read_beside_a_busy_thread(&mounts, &format!("{name}-busy"));
         keep_the_pages_of_an_unchanged_file(&mounts, &format!("{name}-unchanged"));
