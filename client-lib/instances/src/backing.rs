@@ -16,7 +16,9 @@ const CHOICES: &str =
 /// The backing directory without symbolic links, or `None` for a scratch instance.
 pub fn choose(start: &Start) -> Result<Option<PathBuf>> {
     let mount_point = start.mount_point.as_deref();
-    if let Some(file) = mount_point.filter(|it| it.metadata().is_ok_and(|found| !found.is_dir())) {
+    if let Some(file) =
+        mount_point.filter(|path| path.metadata().is_ok_and(|found| !found.is_dir()))
+    {
         let text = format!("the mount point {} is not a directory", shown(file));
         return Err(Error::new(libc::ENOTDIR, text));
     }

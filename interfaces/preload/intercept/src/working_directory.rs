@@ -41,7 +41,8 @@ pub struct Directory {
 
 /// The part of `path` below the root, if a rename in the file system can move it.
 fn movable(path: &[u8]) -> Option<&[u8]> {
-    below_root(path).filter(|_| process::file_system().is_ok_and(|it| !it.leads_to_root(path)))
+    below_root(path)
+        .filter(|_| process::file_system().is_ok_and(|buffer| !buffer.leads_to_root(path)))
 }
 
 fn position(text: &[u8], part: &str) -> Option<usize> {
@@ -214,7 +215,8 @@ pub fn open(system: &dyn FileSystem, target: &Target) -> Result<(Fd, Directory)>
     if process::is_mounted() {
         // After a rename meanwhile, the path can lead to another directory.
         let is_same = |fd: &Fd| {
-            directory.token.is_none() || sys::fstat(fd.0).is_ok_and(|it| it.st_ino == opened.inode)
+            directory.token.is_none()
+                || sys::fstat(fd.0).is_ok_and(|status| status.st_ino == opened.inode)
         };
         let real = sys::open(&sys::c_string(directory.path.clone())?, OPEN_FLAGS, 0);
         if let Some(fd) = real.ok().filter(is_same) {

@@ -451,7 +451,8 @@ impl FileSystem for Buffer {
         for target in [from, to] {
             self_copy::check(self.mount, &client, target)?;
         }
-        let (old, new) = (Position::of_entry(&client, from)?, Position::of_entry(&client, to)?);
+        let old = Position::of_entry(&client, from)?;
+        let new = Position::of_entry(&client, to)?;
         let is_exchange = flags & libc::RENAME_EXCHANGE != 0;
         let is_file = |entry: Entry| kind_of(&entry) != libc::S_IFDIR;
         if new.needs_directory() && !is_exchange && client.lookup(old.place()).is_ok_and(is_file) {

@@ -69,7 +69,9 @@ impl Route {
         let Ok(position) = Position::of(client, target) else { return false };
         match position.place() {
             Place::Name(directory, _) => directory.fid() == self.end,
-            _ => client.lookup(Place::Path(&self.path)).is_ok_and(|it| it.handle.fid() == self.end),
+            _ => client
+                .lookup(Place::Path(&self.path))
+                .is_ok_and(|entry| entry.handle.fid() == self.end),
         }
     }
 }

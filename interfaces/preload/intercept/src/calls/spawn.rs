@@ -121,7 +121,7 @@ fn path_on_mount(system: &dyn FileSystem, target: &Target, text: Text<'_>) -> Re
     let text = text.bytes()?;
     // The kernel starts at the same directory, but may not know its present parent.
     let descends =
-        !text.starts_with(b"/") && text.split(|byte| *byte == b'/').all(|it| it != b"..");
+        !text.starts_with(b"/") && text.split(|byte| *byte == b'/').all(|name| name != b"..");
     if target.anchor.is_some() && descends {
         return sys::c_string(text);
     }
