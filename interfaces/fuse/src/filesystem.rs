@@ -467,7 +467,7 @@ impl Filesystem for Bbfs {
                 call.before_direct_transfer(offset, size as usize).await;
                 call.read(offset, size as usize, payer).await?
             } else {
-                call.read_pages(offset, size as usize).await?
+                call.read_pages(offset, size as usize, pid).await?
             };
             if offset == 0 {
                 call.report_self_copy(pid, &data.slices()).await?;
@@ -496,7 +496,7 @@ impl Filesystem for Bbfs {
             // The lock keeps a new open from caching pages before the write is in the queue.
             let (mut nodes, range) = (lock(&self.0.nodes), offset..offset + len as u64);
             let has_no_pages = nodes.get(id.0).is_some_and(|node| {
-                node.kernel.note_extension(range.end);
+                node.kernel.note_write(range.end);
                 node.cached_opens == 0 && !node.has_read_pages
             });
             if has_no_pages
@@ -504,6 +504,9 @@ impl Filesystem for Bbfs {
                 && let Some(admission) =
                     { lock(&self.0.early_writes).begin(id.0, handle.0, &range) }
             {
+                if let Some(node) = nodes.get(id.0) {
+                    node.kernel.note_extension(range.end);
+                }
                 let mount = self.0.clone();
                 let sent = self.0.workers.try_send(worker_of(handle), async move |worker| {
                     let open = worker.file(handle).expect("a release follows the writes");

@@ -43,7 +43,7 @@ struct Channels {
 /// Sends invalidations to the kernel. An error means that the kernel has nothing to drop.
 pub struct Invalidator {
     channels: OnceLock<Channels>,
-    helpers: Helpers,
+    pub helpers: Helpers,
     inodes_max: usize,
     /// The number of nodes that starts the next eviction.
     threshold: AtomicUsize,

@@ -38,6 +38,9 @@ impl Mount {
         let mut nodes = lock(&self.nodes);
         let number = nodes.shown_number(id);
         let node = nodes.get(id)?;
+        if node.kernel.shrinkage.may_exceed(node.attributes.size) {
+            return None;
+        }
         let now = now();
         let is_held = node.validity.confirms_size(node.attributes.size, now);
         let ttl = node.validity.of_attributes(now).or(is_held.then_some(Duration::ZERO))?;

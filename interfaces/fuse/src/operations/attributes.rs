@@ -103,6 +103,9 @@ impl Call {
                 }
             }
             .map_err(errno)?;
+            if let Some(node) = lock(&self.mount.nodes).get(id) {
+                node.kernel.shrinkage.note_own_truncate(size);
+            }
             // The truncate has set the mtime, which the caller may not be permitted to do directly.
             attributes.mtime.take_if(|time| *time == SetTime::Now);
         } else {

@@ -154,6 +154,8 @@ impl FileCall {
         payer: Option<Payer>,
     ) -> Result<u32, Errno> {
         let (file, has) = (&self.open.file, |flag| flags.is_some_and(|flags| flags & flag != 0));
+        // The write-back of a page takes no lock, and changes no size.
+        let _in_flight = flags.map(|_| self.begin_write(offset + len as u64));
         self.open.begin_change(payer.as_ref().map(|payer| payer.uid)).await.map_err(errno)?;
         let pass = self.pass_pages(&(offset..offset + len as u64), flags).await?;
         // The server decides where an append goes, because other hosts may append too. The write
@@ -170,7 +172,12 @@ impl FileCall {
             file.fsync().await.map_err(errno)?;
         }
         let is_misplaced = has(libc::O_APPEND) && file.size_hint() != offset + written;
-        let range = offset..if is_misplaced { u64::MAX } else { offset + written };
+        let range = match is_misplaced {
+            false => offset..offset + written,
+            // After another host's truncate, the append lands below the kernel's offset.
+            true if file.size_hint() < offset + written => 0..u64::MAX,
+            true => offset..u64::MAX,
+        };
         if flags.is_some() && !self.open.is_cached {
             // The kernel may have read the old bytes into a page meanwhile, and older ones keep theirs.
             self.drop_cached_pages(range).await;

@@ -11,6 +11,7 @@ mod opens;
 mod pages;
 mod parked;
 mod self_copy;
+mod shrink;
 mod size;
 mod split_appends;
 

@@ -54,13 +54,13 @@ impl Call {
 
 impl FileCall {
     /// Serves a read into the page cache.
-    pub async fn read_pages(&self, offset: u64, len: usize) -> Result<ReadData, Errno> {
+    pub async fn read_pages(&self, offset: u64, len: usize, pid: u32) -> Result<ReadData, Errno> {
         let file = &self.open.file;
         let pages = offset..(offset + len as u64).next_multiple_of(page_bytes());
         let fill = file.claim_pages(pages.clone()).await.map_err(errno)?;
         self.catch_up_with_kernel(pages.end);
         // These pages may refer to later ones, and a mapping faults beyond the kernel's size.
-        self.raise_size(&pages).await;
+        self.correct_size(&pages, pid).await;
         let mut buffer = self.mount.buffers.take(len);
         let read = file.read_pages(fill, &mut buffer[..len], offset).await.map_err(errno)?;
         Ok(ReadData::new(self.worker.clone(), buffer, read))

@@ -2,7 +2,8 @@
 //!
 //! The kernel discards the reply if the file meanwhile gets a write, other attributes or a
 //! notification. The call then goes on with the old size and the old pages. So the mount raises
-//! the size by a notification, which always takes effect. Only the reply can lower a size.
+//! the size by a notification, which always takes effect. A [smaller size](super::shrink) needs
+//! further calls.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -10,6 +11,7 @@ use std::time::Duration;
 use fuser::{Errno, FileAttr};
 
 use super::self_copy::refuse_size_of_self_copy;
+use super::shrink::{Request, Shrinkage};
 use super::{FileCall, errno};
 use crate::attributes::to_kernel;
 use crate::mount::lock;
@@ -31,6 +33,7 @@ pub struct KernelFile {
     size_expected: u64,
     /// The size at the last open, which has dropped or validated all pages, until it changes.
     pub size_at_open: u64,
+    pub shrinkage: Shrinkage,
 }
 
 /// The way in which a size reaches the kernel.
@@ -45,13 +48,20 @@ impl KernelFile {
     pub fn note_reply(&mut self, size: u64) {
         self.size_min = Some(self.size_min.map_or(size, |min| min.min(size)));
         self.size_expected = size;
+        self.shrinkage.note_size(size);
         if size != self.size_at_open {
             self.size_at_open = 0;
         }
     }
 
-    /// Records that the kernel raises its size to `end`, as for a write.
+    /// Records that the kernel raises its size to `end`, which the file has reached.
     pub fn note_extension(&mut self, end: u64) {
+        self.note_write(end);
+        self.shrinkage.note_size(end);
+    }
+
+    /// Records the arrival of a write, after which the kernel raises its size to `end`.
+    pub fn note_write(&mut self, end: u64) {
         self.size_min = self.size_min.max(Some(end));
         self.size_expected = self.size_expected.max(end);
     }
@@ -67,8 +77,16 @@ impl KernelFile {
 }
 
 impl FileCall {
-    /// Raises the kernel's size to the client's, for a mapping or a splice, which do not ask for it. The
-    /// caller may be reading the pages `locked`.
+    /// Gives the kernel the client's size, for a mapping or a splice, which do not ask for it. The
+    /// thread `pid` may be reading the pages `locked`.
+    pub(super) async fn correct_size(&self, locked: &Range<u64>, pid: u32) {
+        if locked.end > self.open.file.size_hint() {
+            self.lower_size(self.open.file.size_hint(), pid, Request::Pages).await;
+        }
+        self.raise_size(locked).await;
+    }
+
+    /// Like [`Self::correct_size`], but only for a larger size.
     pub(super) async fn raise_size(&self, locked: &Range<u64>) {
         let size = self.open.file.size_hint();
         let id = self.open.node;
@@ -100,6 +118,7 @@ impl FileCall {
         if size == 0 {
             refuse_size_of_self_copy(&self.mount, &self.worker.client, pid, id).await?;
         }
+        self.lower_size(size, pid, Request::Size).await;
         let before = lock(&self.mount.nodes).get(id).ok_or(Errno::ESTALE)?.kernel;
         let delivery = before.delivery(size);
         if let Delivery::Notification { drops_pages } = delivery {

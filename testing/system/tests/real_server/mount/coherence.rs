@@ -1,7 +1,7 @@
 //! The writers and readers of one file on two mounts, without fsync (invariants 27 and 28).
 
 use std::fs::{File, OpenOptions};
-use std::io::{Seek, SeekFrom, Write};
+use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,6 +13,12 @@ use crate::support::mount::{TestMount, can_mount, output_of};
 use crate::support::{TestCluster, random};
 
 const CALLS: u32 = 600;
+
+fn open_for_update(mount: &TestMount, name: &str) -> File {
+    let mut options = OpenOptions::new();
+    options.read(true).write(true).create(true).truncate(false);
+    options.open(mount.path().join(name)).expect("opens")
+}
 
 /// Makes random calls on both mounts in turn, and compares each result with a local file's.
 fn compare_with_a_local_file(mounts: &[TestMount; 2], name: &str, mut random: fastrand::Rng) {
@@ -79,16 +85,11 @@ fn take_over_from_the_only_writer(mounts: &[TestMount; 2], name: &str) {
 
 /// The kernel discards the reply with the size if another thread writes or locks meanwhile.
 fn read_beside_a_busy_thread(mounts: &[TestMount; 2], name: &str) {
-    let open = |mount: &TestMount| -> File {
-        let mut options = OpenOptions::new();
-        options.read(true).write(true).create(true).truncate(false);
-        options.open(mount.path().join(name)).expect("opens")
-    };
-    let [remote, mut local] = mounts.each_ref().map(open);
+    let [remote, mut local] = mounts.each_ref().map(|mount| open_for_update(mount, name));
     let is_done = AtomicBool::new(false);
     let disturb = || {
         while !is_done.load(Ordering::Relaxed) {
-            let file = open(&mounts[1]);
+            let file = open_for_update(&mounts[1], name);
             file.lock().expect("locks");
             file.write_all_at(b"busy", 0).expect("writes");
         }
@@ -142,6 +143,87 @@ fn real_writers_on_two_mounts_agree_without_fsync() {
         take_over_from_the_only_writer(&mounts, &format!("{name}-only"));
         read_beside_a_busy_thread(&mounts, &format!("{name}-busy"));
         keep_the_pages_of_an_unchanged_file(&mounts, &format!("{name}-unchanged"));
+    }
+}
+
+/// What keeps a file busy while one mount looks for the end that the other has set.
+#[derive(Clone, Copy, Debug)]
+enum Disturbance {
+    LocalWrite,
+    LocalAppend,
+    RemoteWrite,
+}
+
+/// Returns the calls that have gone beyond the end of the truncated file.
+fn calls_beyond_the_end(mounts: &[TestMount; 2], disturbance: Disturbance) -> Vec<&'static str> {
+    const END: u64 = 20_000;
+    let name = format!("truncated-{disturbance:?}");
+    let [remote, local] = mounts.each_ref().map(|mount| open_for_update(mount, &name));
+    let path = mounts[1].path().join(&name);
+    let reader = File::open(&path).expect("opens");
+    let appender = OpenOptions::new().append(true).open(&path).expect("opens");
+    let is_done = AtomicBool::new(false);
+    let disturb = || {
+        while !is_done.load(Ordering::Relaxed) {
+            match disturbance {
+                Disturbance::LocalWrite => local.write_all_at(b"busy", 0),
+                Disturbance::LocalAppend => (&appender).write_all(b"a"),
+                Disturbance::RemoteWrite => remote.write_all_at(b"busy", 0),
+            }
+            .expect("writes");
+        }
+    };
+    let is_right = |call: &str| -> std::io::Result<bool> {
+        local.write_all_at(&[1; 20_100], END - 100)?;
+        remote.set_len(END)?;
+        // On an old kernel, the pages of this write are dropped after it has returned.
+        local.write_all_at(&[2; 8_192], 0)?;
+        let mut data = Vec::new();
+        match call {
+            "seek" => return Ok((&local).seek(SeekFrom::End(0))? < END + 19_000),
+            "read" => {
+                data.resize(30_000, 0);
+                let len = reader.read_at(&mut data, END - 100)?;
+                data.truncate(len);
+            }
+            _ => {
+                let (mut output, input) = std::io::pipe()?;
+                rustix::fs::sendfile(input, &reader, Some(&mut (END - 100)), 30_000)?;
+                output.read_to_end(&mut data)?;
+            }
+        }
+        Ok(data.len() >= 100 && !data.contains(&0))
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(disturb);
+        // An append in flight can restore the old size during a splice, as posix.md says.
+        let calls: &[_] = match disturbance {
+            Disturbance::LocalAppend => &["seek", "read"],
+            _ => &["seek", "read", "sendfile"],
+        };
+        let calls = calls.iter().copied().cycle().take(12);
+        let wrong = calls.filter(|call| !is_right(call).unwrap_or(false)).collect();
+        is_done.store(true, Ordering::Relaxed);
+        wrong
+    })
+}
+
+#[test]
+fn real_busy_file_ends_where_another_mount_has_truncated_it() {
+    if !can_mount() {
+        return;
+    }
+    let cluster = one_server();
+    for (name, start) in
+        [("new", TestMount::new as fn(_, _) -> _), ("old", TestMount::on_old_kernel)]
+    {
+        let mounts = [(); 2].map(|()| start(&cluster, &[]));
+        for disturbance in
+            [Disturbance::LocalWrite, Disturbance::LocalAppend, Disturbance::RemoteWrite]
+        {
+            let wrong = calls_beyond_the_end(&mounts, disturbance);
+            assert!(wrong.is_empty(), "{name} kernel, beside {disturbance:?}: {wrong:?}");
+        }
     }
 }
 

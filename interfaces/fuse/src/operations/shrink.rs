@@ -1,0 +1,189 @@
+//! Lowers the kernel's size of a file that another host has truncated.
+//!
+//! No notification can do that, and the kernel may [discard the reply](super::size) with the size.
+//! A seek would then return the old end, and a cached read would return zeros beyond the new one. So
+//! the mount first makes calls of its own on the caller's descriptor.
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags, chownat, statx};
+
+use super::FileCall;
+use crate::mount::{Mount, lock};
+use crate::mount_point::device_of;
+
+/// Each attempt fails only if a write or a notification falls into it.
+const STATS_MAX: usize = 4;
+/// The calls may wait for a blocked write, or for a lock that the caller holds.
+const WAIT_MAX: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// The request whose caller needs the smaller size.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Request {
+    /// It precedes a seek or a cached read.
+    Size,
+    /// It reads locked pages, for a splice or a mapping.
+    Pages,
+}
+
+/// Shows whether the kernel's size of a file may be too large.
+#[derive(Clone, Copy, Default)]
+pub struct Shrinkage {
+    /// The largest size that the kernel was given since the last truncate.
+    size_max: u64,
+    truncates_seen: u32,
+    truncates_applied: u32,
+    writes_begun: u32,
+    writes_ended: u32,
+}
+
+impl Shrinkage {
+    /// Records that the kernel may have this size.
+    pub fn note_size(&mut self, size: u64) {
+        self.size_max = self.size_max.max(size);
+    }
+
+    /// Records a truncate through this mount, whose reply the kernel always applies.
+    pub const fn note_own_truncate(&mut self, size: u64) {
+        self.size_max = size;
+    }
+
+    /// True if the kernel may have more than the current `size`.
+    pub const fn may_exceed(&self, size: u64) -> bool {
+        size < self.size_max || self.truncates_applied != self.truncates_seen
+    }
+}
+
+/// Counts a write as in flight. The kernel raises its size to `end` afterwards.
+pub(super) struct WriteInFlight<'a> {
+    call: &'a FileCall,
+    end: u64,
+}
+
+impl Drop for WriteInFlight<'_> {
+    fn drop(&mut self) {
+        self.call.with_shrinkage(|shrinkage| {
+            shrinkage.note_size(self.end);
+            shrinkage.writes_ended = shrinkage.writes_ended.wrapping_add(1);
+        });
+    }
+}
+
+impl FileCall {
+    fn with_shrinkage<T>(&self, access: impl FnOnce(&mut Shrinkage) -> T) -> Option<T> {
+        let mut nodes = lock(&self.mount.nodes);
+        nodes.get(self.open.node).map(|node| access(&mut node.kernel.shrinkage))
+    }
+
+    pub(super) fn begin_write(&self, end: u64) -> WriteInFlight<'_> {
+        self.with_shrinkage(|shrinkage| {
+            shrinkage.writes_begun = shrinkage.writes_begun.wrapping_add(1);
+        });
+        WriteInFlight { call: self, end }
+    }
+
+    /// Lowers the kernel's size to the current `size` if it may be larger. `pid` is the calling thread.
+    pub(super) async fn lower_size(&self, size: u64, pid: u32, request: Request) {
+        let before = self.with_shrinkage(|shrinkage| {
+            if size < shrinkage.size_max {
+                shrinkage.size_max = size;
+                shrinkage.truncates_seen += 1;
+            }
+            *shrinkage
+        });
+        let Some(before) = before.filter(|before| before.may_exceed(size)) else { return };
+        let lowering = async {
+            let mount = self.mount.clone();
+            let number = lock(&mount.nodes).shown_number(self.open.node);
+            let find = move || find_descriptor(&mount, pid, number);
+            let file = Arc::new(self.mount.invalidator.helpers.run(find).await?);
+            match request {
+                Request::Size => self.lower_before_call(file, size, before.writes_ended).await,
+                Request::Pages => self.lower_during_read(file, size).await,
+            }
+        };
+        if let Ok(Err(error)) = self.worker.rt.timeout(WAIT_MAX, Box::pin(lowering)).await {
+            tracing::debug!(pid, %error, "cannot lower the kernel's size of a truncated file");
+            // A mapping needs no descriptor, but the next seek or read has one.
+            if request == Request::Pages {
+                return;
+            }
+        }
+        self.with_shrinkage(|shrinkage| {
+            shrinkage.truncates_applied = shrinkage.truncates_applied.max(before.truncates_seen);
+        });
+    }
+
+    async fn lower_before_call(&self, file: Arc<OwnedFd>, size: u64, ended: u32) -> io::Result<()> {
+        let helpers = &self.mount.invalidator.helpers;
+        let for_stat = file.clone();
+        helpers.run(move || refresh_by_stat(&for_stat, size)).await?;
+        // A seek holds the inode's lock, so a write shows that the caller is reading.
+        if self.with_shrinkage(|shrinkage| shrinkage.writes_begun) == Some(ended) {
+            return Ok(());
+        }
+        helpers.run(move || refresh_under_lock(&file)).await
+    }
+
+    /// The calls lower the size, but then wait for the pages that the request has locked.
+    async fn lower_during_read(&self, file: Arc<OwnedFd>, size: u64) -> io::Result<()> {
+        let helpers = &self.mount.invalidator.helpers;
+        // A write can hold the inode's lock while it waits for those pages, so the stat runs beside this.
+        let for_lock = file.clone();
+        drop(helpers.start(move || refresh_under_lock(&for_lock)));
+        let for_stat = file.clone();
+        drop(helpers.start(move || refresh_by_stat(&for_stat, size)));
+        while stat_size(&file, AtFlags::STATX_DONT_SYNC)? > self.open.file.size_hint() {
+            self.worker.rt.sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+}
+
+/// Opens the thread's descriptor of the file with this inode number, without a request to the mount.
+fn find_descriptor(mount: &Mount, pid: u32, number: u64) -> io::Result<OwnedFd> {
+    if !mount.callers.is_visible(pid) {
+        return Err(io::ErrorKind::NotFound.into());
+    }
+    for entry in std::fs::read_dir(format!("/proc/{pid}/fd"))?.flatten() {
+        let path = entry.path();
+        let status = statx(CWD, &path, AtFlags::STATX_DONT_SYNC, StatxFlags::INO);
+        if status.is_ok_and(|status| status.stx_ino == number)
+            && device_of(&path).as_ref() == mount.device.get()
+        {
+            return Ok(rustix::fs::open(&path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?);
+        }
+    }
+    Err(io::ErrorKind::NotFound.into())
+}
+
+/// With `STATX_DONT_SYNC`, this returns the kernel's own size and does not block.
+fn stat_size(file: &OwnedFd, flags: AtFlags) -> io::Result<u64> {
+    Ok(statx(file, "", AtFlags::EMPTY_PATH | flags, StatxFlags::SIZE)?.stx_size)
+}
+
+/// Repeats a stat until the kernel has applied its reply.
+fn refresh_by_stat(file: &OwnedFd, mut size: u64) -> io::Result<()> {
+    for _ in 0..STATS_MAX {
+        if stat_size(file, AtFlags::STATX_DONT_SYNC)? <= size {
+            break;
+        }
+        size = stat_size(file, AtFlags::STATX_FORCE_SYNC)?;
+    }
+    Ok(())
+}
+
+/// Sets no attribute. The kernel always applies that reply, and it first waits for the writes in
+/// flight. An append among them would restore the old size.
+fn refresh_under_lock(file: &OwnedFd) -> io::Result<()> {
+    let status = statx(file, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::MODE)?;
+    // The kernel would clear these bits.
+    if u32::from(status.stx_mode) & (libc::S_ISUID | libc::S_ISGID) != 0 {
+        return Ok(());
+    }
+    Ok(chownat(file, "", None, None, AtFlags::EMPTY_PATH)?)
+}
