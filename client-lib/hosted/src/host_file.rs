@@ -14,7 +14,7 @@ pub(crate) fn read_text(path: &Path) -> Result<String, String> {
     let read =
         File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
     read.map_err(|error| error.to_string())?;
-    Ok(decode_lossy(&bytes)?)
+    decode_lossy(&bytes)
 }
 
 /// Reads the distinct hosts of a file, in order.

@@ -13,9 +13,9 @@ use std::fs::File;
 use std::io::{ErrorKind, Read};
 use std::path::Path;
 
-use crate::Error;
+use bb_proto::bb_conf::{FILE_BYTES_MAX, decode_lossy};
 
-const FILE_BYTES_MAX: u64 = 1 << 20;
+use crate::Error;
 
 /// Values by lower-case name. A nested value has a name such as `s3.addressing_style`.
 pub(crate) type Section = BTreeMap<String, String>;
@@ -26,15 +26,13 @@ pub(crate) fn read(path: &Path) -> Result<Sections, Error> {
     let name = path.display();
     let mut bytes = Vec::new();
     match File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)) {
-        Ok(length) if length as u64 > FILE_BYTES_MAX => {
-            Err(Error::invalid(format!("{name} is larger than 1 MiB")))
+        Ok(_) => {
+            // A comment in a legacy encoding is harmless.
+            let text =
+                decode_lossy(&bytes).map_err(|why| Error::invalid(format!("{name}: {why}")))?;
+            parse(&text)
+                .map_err(|(line, cause)| Error::invalid(format!("{name}, line {line}: {cause}")))
         }
-        Ok(_) if bytes.contains(&0) => {
-            Err(Error::invalid(format!("{name} is not UTF-8 text; save it as UTF-8")))
-        }
-        // A comment in a legacy encoding is harmless.
-        Ok(_) => parse(&String::from_utf8_lossy(&bytes))
-            .map_err(|(line, cause)| Error::invalid(format!("{name}, line {line}: {cause}"))),
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
             Ok(Sections::new())
         }
@@ -47,13 +45,11 @@ pub(crate) fn read(path: &Path) -> Result<Sections, Error> {
 
 /// An error has the line's number but not its text, which may be a secret.
 fn parse(text: &str) -> Result<Sections, (usize, &'static str)> {
-    let text = text.replace("\r\n", "\n");
     let mut sections = Sections::new();
     let mut current = None;
     // The name and indentation of the last setting without a value.
     let mut parent: Option<(String, usize)> = None;
-    for (raw, number) in text.split(['\n', '\r']).zip(1..) {
-        let raw = raw.trim_start_matches('\u{feff}');
+    for (raw, number) in text.lines().zip(1..) {
         let line = without_comment(raw).trim();
         if line.is_empty() {
             continue;
@@ -102,6 +98,19 @@ fn section_name(header: &str) -> String {
 fn unquoted(text: &str) -> &str {
     let inner = |quote| text.strip_prefix(quote)?.strip_suffix(quote);
     inner('"').or_else(|| inner('\'')).unwrap_or(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_from_powershell_is_read() {
+        let text = "\u{feff}[default]\r\nregion = x\r\n".encode_utf16();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, text.flat_map(u16::to_le_bytes).collect::<Vec<_>>()).unwrap();
+        assert_eq!(read(file.path()).unwrap()["default"]["region"], "x");
+    }
 }
 
 #[cfg(test)]

@@ -101,7 +101,8 @@ pub fn text(path: &str) -> Result<Option<String>, ConfigError> {
     };
     // Invalid bytes are harmless in a comment, and are rejected in the value of a setting. Text
     // from a web page can have spaces of zero width.
-    Ok(Some(decode_lossy(&bytes).map_err(invalid)?.replace(['\u{feff}', '\u{200b}'], "")))
+    let text = decode_lossy(&bytes).map_err(|why| invalid(&why))?;
+    Ok(Some(text.replace(['\u{feff}', '\u{200b}'], "")))
 }
 
 /// Parses the text of the file `path`.

@@ -1,9 +1,11 @@
 //! Parses `ime-fuse.conf`, a shell fragment, for both the library and the mount. It is never run.
 //!
-//! Assignments mean what they mean in bash. Spaces around `=`, typographic quotes and flags without
-//! a variable are accepted too, because their intent is clear. Any other statement is reported.
+//! Assignments mean what they mean in bash. Spaces around `=` and flags without a variable are
+//! accepted too, because their intent is clear. Any other statement is reported.
 
 use std::collections::BTreeMap;
+
+use bb_proto::bb_conf::{TYPOGRAPHIC_QUOTES, is_typographic_quote};
 
 use super::{ConfigError, WARNINGS_MAX, excerpt, file};
 
@@ -250,12 +252,8 @@ impl<'a> Parser<'a> {
         while !self.rest.starts_with(|c: char| c.is_whitespace() || ends.contains(c)) {
             match self.next() {
                 None => break,
-                Some('\'') => self.quoted(&mut word, "'", false)?,
-                Some('"') => self.quoted(&mut word, "\"", true)?,
-                Some('\u{2018}') => self.quoted(&mut word, "\u{2019}", false)?,
-                Some('\u{201c}'..='\u{201e}') => {
-                    self.quoted(&mut word, "\u{201c}\u{201d}", true)?;
-                }
+                Some(quote @ ('\'' | '"')) => self.quoted(&mut word, quote)?,
+                Some(other) if is_typographic_quote(other) => return Err(TYPOGRAPHIC_QUOTES),
                 Some('\\') => word.extend(self.next().filter(|next| *next != '\n')),
                 Some(sign @ ('$' | '`')) => self.expand(&mut word, sign)?,
                 Some(other) => word.push(other),
@@ -264,10 +262,11 @@ impl<'a> Parser<'a> {
         Ok(word)
     }
 
-    fn quoted(&mut self, word: &mut String, closers: &str, expands: bool) -> Parsed<()> {
+    fn quoted(&mut self, word: &mut String, quote: char) -> Parsed<()> {
+        let expands = quote == '"';
         loop {
             match self.next().ok_or("a quotation mark is not closed")? {
-                closer if closers.contains(closer) => return Ok(()),
+                closer if closer == quote => return Ok(()),
                 '\\' if expands && self.rest.starts_with(['$', '`', '"', '\\', '\n']) => {
                     word.extend(self.next().filter(|next| *next != '\n'));
                 }
@@ -327,6 +326,7 @@ mod tests {
             "A=x\nA=\"\"",
             "A=x; unset A",
             "A= B=1",
+            "A='“a”' # it’s",
             "A=\"$A x\"; A+=y; A=\"${A}z \\\n\\$ \\a\"'$A'",
             "B=(-o ro # why\n 'c')\nA=(\"${B[@]}\")\nA+=(d)",
             "declare -x A=b=c;",
@@ -347,6 +347,7 @@ mod tests {
             ("A=$HOME/a", "only $NAME"),
             ("A=`id`", "only $NAME"),
             ("A=\"x", "a quotation mark"),
+            ("A=“x”", "typographic quotes"),
             ("A=(x", "a parenthesis"),
             (&"B=$B$B;".repeat(99), "the variables expand"),
         ] {

@@ -7,15 +7,14 @@
 
 use std::net::Ipv6Addr;
 
+use bb_proto::bb_conf::{TYPOGRAPHIC_QUOTES, is_typographic_quote};
 use toml::de::{DeTable, DeValue};
 
 use super::definitions::definition;
 
 /// Bounds the section name that each entry carries.
 const SECTION_BYTES_MAX: usize = 256;
-/// Each opening quotation mark with its closing one. Word processors produce the curly ones.
-const QUOTES: [(char, char); 4] =
-    [('"', '"'), ('\'', '\''), ('\u{201c}', '\u{201d}'), ('\u{2018}', '\u{2019}')];
+const QUOTES: [char; 2] = ['"', '\''];
 
 /// One assignment.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -135,6 +134,10 @@ fn add_statements(document: &mut Document, text: &str, line_of: LineOf<'_>) -> R
             (table, rest) = ((nested("", name), line), after);
         } else {
             let (statement, after) = statement(rest);
+            if after.starts_with(is_typographic_quote) {
+                let line = line_of(text.len() - after.len());
+                return Err(format!("line {line}: {TYPOGRAPHIC_QUOTES}"));
+            }
             let assignment = key_and_value(&statement);
             let brace = match assignment {
                 Some((_, value)) if !value.is_empty() => after.strip_prefix('{'),
@@ -202,12 +205,15 @@ fn table_header(text: &str) -> Option<(&str, &str)> {
     Some((name, rest.trim_start_matches(' ').strip_prefix(']')?.trim_start_matches(']')))
 }
 
-/// Splits off one statement, without its comments. It ends at a semicolon, a brace or the end of
-/// its line, unless its value is incomplete there.
+/// Splits off one statement, without its comments. It ends at a semicolon, a brace, a typographic
+/// quote or the end of its line, unless its value is incomplete there.
 fn statement(mut rest: &str) -> (String, &str) {
     let mut text = String::new();
     let (mut last, mut brackets) = (' ', 0_i32);
-    while let Some(c) = rest.chars().next().filter(|c| !";{}".contains(*c)) {
+    while let Some(c) = rest.chars().next()
+        && !";{}".contains(c)
+        && !is_typographic_quote(c)
+    {
         // The paths `/dev/*`, `/a//b` and `//a` contain no comment.
         let starts_word = text.ends_with(|c: char| c.is_whitespace() || "\"'".contains(c));
         if let Some(inner) = rest.strip_prefix("/*")
@@ -260,16 +266,13 @@ fn starts_entry(text: &str, in_brackets: bool) -> bool {
 
 /// The length of the quoted string at the start of `text`, if it ends on its line.
 fn quoted_bytes(text: &str) -> Option<usize> {
-    let (open, close) = QUOTES.into_iter().find(|(open, _)| text.starts_with(*open))?;
-    let inner = &text[open.len_utf8()..];
-    let end = inner.find([close, open, '\n']).filter(|end| inner[*end..].starts_with(close))?;
-    Some(open.len_utf8() + end + close.len_utf8())
+    let quote = text.chars().next().filter(|first| QUOTES.contains(first))?;
+    let inner = &text[1..];
+    inner.find([quote, '\n']).filter(|end| inner[*end..].starts_with(quote)).map(|end| end + 2)
 }
 
 fn unquoted(text: &str) -> &str {
-    let inside = |(open, close): (char, char)| text.strip_prefix(open)?.strip_suffix(close);
-    let is_one_string = quoted_bytes(text) == Some(text.len());
-    QUOTES.into_iter().find_map(inside).filter(|_| is_one_string).unwrap_or(text)
+    if quoted_bytes(text) == Some(text.len()) { &text[1..text.len() - 1] } else { text }
 }
 
 fn name_of(text: &str) -> &str {
@@ -292,11 +295,11 @@ fn plain_value(value: &str) -> String {
     let list = in_round.or(in_square.filter(is_list)).unwrap_or(value).trim();
     let mut is_quoted = false;
     let is_separator = |c| {
-        is_quoted ^= QUOTES.iter().any(|&(open, close)| c == open || c == close);
+        is_quoted ^= QUOTES.contains(&c);
         c == ',' && !is_quoted
     };
     match unquoted(list) {
-        whole if whole != list || !list.starts_with(QUOTES.map(|(open, _)| open)) => whole.into(),
+        whole if whole != list || !list.starts_with(QUOTES) => whole.into(),
         _ => {
             list.split(is_separator).map(|item| unquoted(item.trim())).collect::<Vec<_>>().join(",")
         }

@@ -152,7 +152,7 @@ fn layout_and_encoding_do_not_change_a_value() {
             &format!("# comment\n{plain}").replace('\n', "\r"),
             "ime_bfs\n{\n  mount_point = /scratch;\n}\n",
             "IME_BFS: # comment; with { braces }\n\n{ Mount_Point: '/scratch' };",
-            "// comment\n/* a\nb: c; */ ime_bfs = {\nmount_point:\n  \u{201c}/scratch\u{201d};\n}",
+            "// comment\n/* a\nb: c; */ ime_bfs = {\nmount_point:\n  \"/scratch\";\n}",
             "threads:\nime_bfs\n{ mount_point: /scratch }",
             "ime_bfs.mount_point = \"/scratch\"\n",
             "\u{feff}[client]\r\nmount_point = \"/scratch\"\r\n",
@@ -163,6 +163,19 @@ fn layout_and_encoding_do_not_change_a_value() {
         assert_eq!(value_in(&file, "mount_point"), "/scratch", "{}", file.escape_ascii());
     }
     assert_eq!(value_in("ime_bfs { mount_point: \"/a#b;c\"; }", "mount_point"), "/a#b;c");
+}
+
+#[test]
+fn typographic_quotes_and_joined_files_are_refused_with_their_line() {
+    for (text, cause) in [
+        ("ime_bfs { mount_point:\r\n “/s”; }", "line 2: typographic quotes do not quote"),
+        ("[client]\nmount_point = \"/s”", "line 2: typographic quotes do not quote"),
+        ("client {\nservers: ('a', ‘b’); }", "line 2: typographic quotes do not quote"),
+        ("\u{feff}# site\r\n\u{feff}[client]\r\n", "line 2 starts with a stray byte-order mark"),
+    ] {
+        assert!(error_in(text).starts_with(cause), "{text}");
+    }
+    assert_eq!(value_in("ime_bfs { mount_point: '/“s”'; } # it’s", "mount_point"), "/“s”");
 }
 
 #[test]

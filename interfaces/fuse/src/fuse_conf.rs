@@ -146,7 +146,7 @@ mod tests {
             "A=-o ro",
             "A=-o clients=2,ro",
             "A = \"-o ro\"",
-            "A=\u{201c}\u{2013}o\u{a0}ro\u{201d}",
+            "A='\u{2013}o\u{a0}ro'",
             "-o ro",
             "A='-o ro'\nA=\"$A --pgeom=2+1\"",
             "A='-o ro'\n;A='-o rw'",

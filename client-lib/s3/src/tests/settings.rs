@@ -130,6 +130,7 @@ fn faulty_file_is_reported_without_its_text() {
         ("[default]\naws_secret_access_key = hush", "but no aws_access_key_id"),
         ("[default]\naws_secret_access_key = “hush”", "not printable ASCII"),
         ("[\0d\0", "save it as UTF-8"),
+        ("[a]\r\n\u{feff}[default]\r\n", "credentials: line 2 starts with a stray byte-order mark"),
     ] {
         let result = settings(&location("b"), [credentials, CONFIG], &[]);
         assert!(!assert_fails(result, EINVAL, cause).contains("hush"));

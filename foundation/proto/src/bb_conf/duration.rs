@@ -1,30 +1,48 @@
 //! Durations with units.
 
-/// The units of a duration, largest first: milliseconds, and the spellings.
-pub const TIME_UNITS: [(u64, &[&str]); 6] = [
-    (604_800_000, &["w", "week", "weeks"]),
-    (86_400_000, &["d", "day", "days"]),
-    (3_600_000, &["h", "hr", "hour", "hours"]),
-    (60_000, &["m", "min", "mins", "minute", "minutes"]),
-    (1000, &["s", "sec", "secs", "second", "seconds"]),
-    (1, &["ms", "msec"]),
-];
+use jiff::SpanRelativeTo;
+use jiff::fmt::friendly::SpanParser;
 
-/// Seconds, or a sum of numbers with units such as `1h 30m`. Returns whole milliseconds.
+/// Seconds, or numbers with units from the largest on, such as `1h 30m`. Returns whole milliseconds.
 pub fn parse_duration_ms(text: &str) -> Option<u64> {
-    let text = text.trim().to_ascii_lowercase();
-    let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
-    let text = if text.chars().all(is_numeric) { text + "s" } else { text };
-    let (mut rest, mut sum) = (text.as_str(), 0_u64);
-    while !rest.is_empty() {
-        let (number, tail) = rest.split_at(rest.find(|c| !is_numeric(c))?);
-        let (unit, tail) = tail.split_at(tail.find(is_numeric).unwrap_or(tail.len()));
-        let (unit_ms, _) = TIME_UNITS.iter().find(|(_, names)| names.contains(&unit.trim()))?;
-        let (whole, decimals) = number.split_once('.').unwrap_or((number, ""));
-        let scale = 10_u64.checked_pow(u32::try_from(decimals.len()).ok()?)?;
-        let scaled = format!("{whole}{decimals}").parse::<u64>().ok()?.checked_mul(*unit_ms)?;
-        sum = sum.checked_add(scaled.is_multiple_of(scale).then_some(scaled / scale)?)?;
-        rest = tail;
+    // jiff reads a comma as a decimal point, so `1,000s` would be one second.
+    if text.contains(',') {
+        return None;
     }
-    Some(sum)
+    let mut text = text.trim().to_ascii_lowercase();
+    if text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') {
+        text.push('s');
+    }
+    let span = SpanParser::new().parse_span(&text).ok()?;
+    let duration = span.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?;
+    u64::try_from(duration.as_millis()).ok().filter(|_| duration.subsec_nanos() % 1_000_000 == 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn documented_spellings_are_read() {
+        for (text, ms) in [
+            ("0", 0),
+            ("90", 90_000),
+            ("1.2", 1_200),
+            ("500ms", 500),
+            ("1.5h", 5_400_000),
+            (" 1 Hour 30 min ", 5_400_000),
+            ("30M", 1_800_000),
+            ("2 days", 172_800_000),
+            ("2w", 1_209_600_000),
+        ] {
+            assert_eq!(parse_duration_ms(text), Some(ms), "{text}");
+        }
+    }
+
+    #[test]
+    fn negative_ambiguous_and_inexact_times_are_refused() {
+        for text in ["", "-1", "-5m", "1h ago", "1,000s", "1:30", "1h30", "1mo", "1y", "0.5ms"] {
+            assert_eq!(parse_duration_ms(text), None, "{text}");
+        }
+    }
 }

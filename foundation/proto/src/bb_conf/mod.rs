@@ -7,10 +7,10 @@ mod pci;
 mod size;
 mod text;
 
-pub use duration::{TIME_UNITS, parse_duration_ms};
+pub use duration::parse_duration_ms;
 pub use pci::PciAddress;
 pub use size::parse_size;
 pub use text::{
-    FILE_BYTES_MAX, decode, decode_lossy, has_variable, plain_text, quote_bare_values,
-    split_comment,
+    FILE_BYTES_MAX, TYPOGRAPHIC_QUOTES, decode, decode_lossy, has_variable, is_typographic_quote,
+    plain_text, quote_bare_values, split_comment,
 };

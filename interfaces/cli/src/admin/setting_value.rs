@@ -5,7 +5,7 @@ use std::fmt;
 
 use bb_cluster::{Annex, ClusterMap, Setting, SettingValue, Unit};
 use bb_erasure::Geometry;
-use bb_proto::bb_conf::{TIME_UNITS, parse_duration_ms, parse_size};
+use bb_proto::bb_conf::{parse_duration_ms, parse_size};
 use serde_json::json;
 
 /// The value of a setting, with its unit.
@@ -30,8 +30,10 @@ impl fmt::Display for Value {
             Self::Placement { deterministic: false } => f.write_str("least-loaded"),
             Self::Count(count) => write!(f, "{count}"),
             Self::Millis(ms) => {
-                let unit = TIME_UNITS[1..].iter().find(|unit| ms > 0 && ms.is_multiple_of(unit.0));
-                let (size, name) = unit.map_or((1000, "s"), |(size, names)| (*size, names[0]));
+                let units =
+                    [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s"), (1, "ms")];
+                let unit = units.into_iter().find(|(size, _)| ms > 0 && ms.is_multiple_of(*size));
+                let (size, name) = unit.unwrap_or((1000, "s"));
                 write!(f, "{}{name}", ms / size)
             }
             Self::Percent(share) => write!(f, "{share}%"),
@@ -185,7 +187,7 @@ mod tests {
         for text in ["", ".", "m", "1h30", "0.5", "1e3", "1.2.3", "5x", "-5m", "9999w", "1é"] {
             assert!(seconds_or_never(text).is_err(), "{text}");
         }
-        assert_eq!((millis(".13"), millis("500 ms")), (Ok(130), Ok(500)));
+        assert_eq!((millis("0.13"), millis("500 ms")), (Ok(130), Ok(500)));
     }
 
     #[test]

@@ -9,9 +9,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, ExitCode, Stdio};
 
 use bb_hosted::preloading::{self, LAYERS_ONLY, LIBRARY, TRACER};
-use bb_icf::{BYTES_MAX, Flavor, Icf, Run, VARIABLE};
+use bb_icf::{Flavor, Icf, Run, VARIABLE};
 use bb_instances::programs::find_library;
 use bb_instances::{directory, process};
+use bb_proto::bb_conf::{FILE_BYTES_MAX, decode};
 use bb_staging::error::{cannot, invalid};
 use bb_staging::text::shown;
 use bb_trace_tools::collect::{Outcome, announcement, host_name};
@@ -41,20 +42,9 @@ const STEP_VARIABLES: [&str; 4] =
 fn read_icf(path: &Path) -> Result<String> {
     let mut bytes = Vec::new();
     let read =
-        File::open(path).and_then(|file| file.take(BYTES_MAX as u64 + 1).read_to_end(&mut bytes));
+        File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
     read.map_err(cannot("read", path))?;
-    if bytes.contains(&0) {
-        return Err(invalid(format!("{}: line 1: the file is not text in UTF-8", shown(path))));
-    }
-    // A comment may have another encoding. A pattern that has it would never match.
-    let text = String::from_utf8_lossy(&bytes).into_owned();
-    let is_damaged = |line: &str| line.split('#').next().is_some_and(|it| it.contains('\u{fffd}'));
-    match text.lines().position(is_damaged) {
-        Some(at) => {
-            Err(invalid(format!("{}: line {}: the text is not UTF-8", shown(path), at + 1)))
-        }
-        None => Ok(text),
-    }
+    decode(&bytes).map_err(|why| invalid(format!("{}: {why}", shown(path))))
 }
 
 /// The command line as directives.

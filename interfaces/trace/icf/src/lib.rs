@@ -12,5 +12,5 @@ pub use run::{Flavor, Run, VARIABLE};
 pub use settings::{
     CacheSettings, Icf, NamePart, Probe, ProbeSettings, Proxy, Rule, Section, Selection,
 };
-pub use syntax::{BYTES_MAX, Mistake};
+pub use syntax::Mistake;
 pub use wildcard::Pattern;

@@ -2,8 +2,10 @@
 
 use std::fmt;
 
+use bb_proto::bb_conf::{TYPOGRAPHIC_QUOTES, is_typographic_quote};
+
 /// The largest icf file. It travels in an environment variable, which holds at most 128 KiB.
-pub const BYTES_MAX: usize = 32 << 10;
+const BYTES_MAX: usize = 32 << 10;
 
 /// An error in an icf file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,15 +52,12 @@ struct Scanner<'a> {
     line: usize,
 }
 
-/// Word processors replace straight quotes.
-const QUOTES: [(char, char); 4] = [('"', '"'), ('\'', '\''), ('“', '”'), ('‘', '’')];
-
 impl<'a> Scanner<'a> {
     fn take_while(&mut self, accept: impl Fn(char) -> bool) -> &'a str {
         let (taken, rest) = self
             .rest
             .split_at(self.rest.find(|character| !accept(character)).unwrap_or(self.rest.len()));
-        self.line += taken.matches(['\n', '\r']).count() - taken.matches("\r\n").count();
+        self.line += taken.matches('\n').count();
         self.rest = rest;
         taken
     }
@@ -69,9 +68,9 @@ impl<'a> Scanner<'a> {
 
     /// Skips white space and comments.
     fn skip(&mut self) {
-        self.take_while(|character| character.is_whitespace() || character == '\u{feff}');
+        self.take_while(char::is_whitespace);
         while self.take('#') {
-            self.take_while(|character| !"\n\r".contains(character));
+            self.take_while(|character| character != '\n');
             self.take_while(char::is_whitespace);
         }
     }
@@ -120,17 +119,18 @@ impl<'a> Scanner<'a> {
                 return Err(unclosed);
             } else if has_sums && self.take('+') {
                 tokens.push(Token::Plus);
-            } else if let Some((_, end)) = QUOTES.iter().find(|(start, _)| self.take(*start)) {
-                tokens.push(Token::Quoted(
-                    self.take_while(|character| character != *end && !"\n\r".contains(character))
-                        .into(),
-                ));
-                if !self.take(*end) {
+            } else if self.rest.starts_with(is_typographic_quote) {
+                return Err(self.mistake(TYPOGRAPHIC_QUOTES.into()));
+            } else if let Some(quote) = ['"', '\''].into_iter().find(|quote| self.take(*quote)) {
+                let text = self.take_while(|character| ![quote, '\n'].contains(&character));
+                tokens.push(Token::Quoted(text.into()));
+                if !self.take(quote) {
                     return Err(self.mistake("the quote is not closed".to_owned()));
                 }
             } else if ![':', ',', ';'].into_iter().any(|separator| self.take(separator)) {
                 let is_end = |character: char| {
                     character.is_whitespace()
+                        || is_typographic_quote(character)
                         || ":,;{}\"".contains(character)
                         || has_sums && character == '+'
                 };
@@ -162,6 +162,7 @@ impl<'a> Scanner<'a> {
     }
 }
 
+/// Parses text whose lines end with LF.
 pub fn parse(text: &str) -> Result<Vec<Directive>, Mistake> {
     let (mut scanner, mut directives) = (Scanner { rest: text, line: 1 }, Vec::new());
     if text.len() > BYTES_MAX {

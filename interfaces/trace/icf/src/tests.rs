@@ -101,6 +101,8 @@ fn mistakes_name_their_line() {
         ("FILES.include={*.{a,b}}", "line 1: braces cannot be nested"),
         ("FILES.include={/s/${USER}/**}", "line 1: variables are not expanded"),
         ("FILES.include={*.dat // data\n}", "line 1: a comment starts with #"),
+        ("\nFILES.include={\"it’s\":“a”}", "line 2: typographic quotes do not quote"),
+        ("FILES.include={a”}", "line 1: typographic quotes do not quote"),
         ("ilz.name={out}", "line 1: ilz.name: unknown variable \"out\""),
         ("FILES.include={~/a}", "line 1: FILES.include: \"~/a\" is no pattern"),
     ] {

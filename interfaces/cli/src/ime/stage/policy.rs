@@ -6,7 +6,7 @@
 use std::fmt;
 
 use bb_client::config::excerpt;
-use bb_proto::bb_conf::plain_text;
+use bb_proto::bb_conf::{TYPOGRAPHIC_QUOTES, plain_text};
 
 use super::messages::Messages;
 use crate::output;
@@ -422,7 +422,7 @@ fn words(line: &[u8]) -> Result<Vec<Word>, String> {
 fn check_unquoted(rest: &[u8]) -> Result<(), &'static str> {
     match rest {
         [b'\\', ..] => Err("a backslash does not escape or continue; put the name in quotes"),
-        [0xe2, 0x80, 0x98..=0x9f, ..] => Err("typographic quotes do not quote; use \" or '"),
+        [0xe2, 0x80, 0x98..=0x9f, ..] => Err(TYPOGRAPHIC_QUOTES),
         [0xc2, 0xa0, ..] => Err("a no-break space does not separate; use a space, or quotes"),
         [byte, ..] if byte.is_ascii_control() => Err("a control character is outside quotes"),
         _ => Ok(()),
