@@ -1,6 +1,9 @@
 //! Coefficient tables: one per geometry for encoding, a bounded cache of them for decoding.
 
+use std::num::NonZeroUsize;
 use std::sync::OnceLock;
+
+use lru::LruCache;
 
 use super::ffi;
 use crate::geometry::{MAX_DATA, MAX_PARITY};
@@ -50,7 +53,7 @@ impl EncodeTables {
 }
 
 /// A decoding pattern. Bit i of each mask stands for block i.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct DecodeKey {
     pub(super) geometry: Geometry,
     pub(super) sources_mask: u32,
@@ -60,27 +63,22 @@ pub(super) struct DecodeKey {
 /// Cache capacity. A failed node or device causes at most N+K patterns per geometry, so 64 entries
 /// cover two concurrent failures in at most 128 KiB. A miss costs a few microseconds (inverting a
 /// 16 x 16 matrix).
-const CACHE_ENTRIES_MAX: usize = 64;
+const CACHE_ENTRIES_MAX: NonZeroUsize = NonZeroUsize::new(64).expect("not zero");
 
-/// LRU cache of decoding tables, most recently used last.
-#[derive(Default)]
+/// LRU cache of decoding tables.
 pub(super) struct DecodeCache {
-    entries: Vec<(DecodeKey, Tables)>,
+    entries: LruCache<DecodeKey, Tables>,
+}
+
+impl Default for DecodeCache {
+    fn default() -> Self {
+        Self { entries: LruCache::sparse(CACHE_ENTRIES_MAX) }
+    }
 }
 
 impl DecodeCache {
     pub(super) fn get(&mut self, key: DecodeKey) -> Result<&Tables, ErasureError> {
-        match self.entries.iter().rposition(|(cached, _)| *cached == key) {
-            Some(hit) => self.entries[hit..].rotate_left(1),
-            None => {
-                let tables = decode_tables(key)?;
-                if self.entries.len() == CACHE_ENTRIES_MAX {
-                    self.entries.remove(0);
-                }
-                self.entries.push((key, tables));
-            }
-        }
-        Ok(&self.entries[self.entries.len() - 1].1)
+        self.entries.try_get_or_insert(key, || decode_tables(key))
     }
 }
 
@@ -130,8 +128,8 @@ mod tests {
                 cache.get(hot).unwrap();
             }
         }
-        assert_eq!(cache.entries.len(), CACHE_ENTRIES_MAX);
-        assert!(cache.entries.iter().any(|(cached, _)| *cached == hot));
+        assert_eq!(cache.entries.len(), CACHE_ENTRIES_MAX.get());
+        assert!(cache.entries.contains(&hot));
         assert!(!cache.entries.iter().any(|(cached, _)| cached.geometry.data() == 3));
     }
 }
