@@ -3,6 +3,8 @@
 use std::fs;
 use std::process::{Child, Command};
 
+use procfs_core::FromRead;
+use procfs_core::process::{Io, Status};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// [`bb_testkit::tie_to_parent`] for a command that is passed by value.
@@ -72,14 +74,14 @@ pub struct Counters {
 impl Counters {
     /// Reads the counters of a process. They are zero if it is not running.
     pub fn of(pid: u32) -> Self {
-        let text = |name: &str| fs::read_to_string(format!("/proc/{pid}/{name}"));
-        let (io, status) = (text("io").unwrap_or_default(), text("status").unwrap_or_default());
+        let io = Io::from_file(format!("/proc/{pid}/io")).ok();
+        let status = Status::from_file(format!("/proc/{pid}/status")).ok();
         Self {
             cpu_seconds: cpu_seconds(pid),
-            peak_kib: field(&status, "VmHWM:"),
+            peak_kib: status.and_then(|status| status.vmhwm).unwrap_or(0),
             initial_kib: 0,
-            write_bytes: field(&io, "write_bytes:"),
-            read_bytes: field(&io, "read_bytes:"),
+            write_bytes: io.map_or(0, |io| io.write_bytes),
+            read_bytes: io.map_or(0, |io| io.read_bytes),
         }
     }
 
@@ -114,11 +116,6 @@ fn cpu_seconds(pid: u32) -> f64 {
             || libc::clock_gettime(clock, &raw mut time) != 0
     };
     if failed { 0.0 } else { time.tv_sec as f64 + time.tv_nsec as f64 / 1e9 }
-}
-
-fn field(text: &str, name: &str) -> u64 {
-    let line = text.lines().find_map(|line| line.strip_prefix(name));
-    line.and_then(|rest| rest.split_whitespace().next()?.parse().ok()).unwrap_or(0)
 }
 
 /// The kernel's counters for a disk, summed over all its users.

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use serde::Serialize;
+use uuid::Uuid;
 
 /// Identifies a stream. The value is opaque to the log. The server packs a kind and a device or
 /// partition number into it.
@@ -72,25 +73,15 @@ pub struct LogIdentity {
     pub nonce: Nonce,
 }
 
-fn write_uuid(bytes: &[u8; 16], f: &mut fmt::Formatter<'_>) -> fmt::Result {
-    for (index, byte) in bytes.iter().enumerate() {
-        if matches!(index, 4 | 6 | 8 | 10) {
-            f.write_str("-")?;
-        }
-        write!(f, "{byte:02x}")?;
-    }
-    Ok(())
-}
-
 impl fmt::Display for LogUuid {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write_uuid(&self.0, f)
+        write!(f, "{}", Uuid::from_bytes(self.0))
     }
 }
 
 impl fmt::Display for ClusterUuid {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write_uuid(&self.0, f)
+        write!(f, "{}", Uuid::from_bytes(self.0))
     }
 }
 

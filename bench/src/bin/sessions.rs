@@ -16,6 +16,8 @@ use bb_transport::{
 };
 use clap::Parser;
 use futures_util::{TryStreamExt, stream};
+use procfs_core::FromRead;
+use procfs_core::process::Status;
 use serde_json::json;
 
 /// The sessions are not renewed, so they must all open within their lease.
@@ -42,10 +44,8 @@ struct Arguments {
 }
 
 fn resident_bytes(pid: u32) -> Result<u64, Box<dyn Error>> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"));
-    let kib = line.and_then(|line| line.split_whitespace().next()).ok_or("no RssAnon in /proc")?;
-    Ok(kib.parse::<u64>()? << 10)
+    let status = Status::from_file(format!("/proc/{pid}/status"))?;
+    Ok(status.rssanon.ok_or("no RssAnon in /proc")? << 10)
 }
 
 async fn call(

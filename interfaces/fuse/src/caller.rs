@@ -4,15 +4,16 @@
 //! process has now. For a process that is not visible there, they come from the group database.
 
 use std::collections::BTreeMap;
+use std::ffi::CString;
 use std::fs::File;
 use std::io::Read;
-use std::mem::MaybeUninit;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bb_proto::meta::Credentials;
 use bb_runtime::Instant;
 use fuser::{Errno, Request};
+use nix::unistd::{Gid, User, getgrouplist};
 use rustix::process::{getegid, geteuid};
 
 use crate::caches::{Thread, ThreadName, Threads};
@@ -23,8 +24,6 @@ use crate::mount::{lock, now};
 
 /// How long a result of the group database is reused.
 const DATABASE_TTL: Duration = Duration::from_secs(60);
-/// The most groups that a process can have.
-const GROUPS_MAX: usize = 65_536;
 
 /// The process that made a request.
 #[derive(Clone)]
@@ -177,27 +176,9 @@ fn groups_in_status(status: &[u8], uid: u32) -> Option<Vec<u32>> {
 }
 
 fn look_up_groups(uid: u32) -> Option<Vec<u32>> {
-    let (mut entry, mut found) = (MaybeUninit::<libc::passwd>::uninit(), std::ptr::null_mut());
-    let mut strings = vec![0; 64 << 10];
-    // SAFETY: all pointers are valid, and the buffer has the given length.
-    unsafe {
-        libc::getpwuid_r(
-            uid,
-            entry.as_mut_ptr(),
-            strings.as_mut_ptr(),
-            strings.len(),
-            &raw mut found,
-        )
-    };
-    // SAFETY: `found` is null or points to `entry`, which the call has filled.
-    let user = unsafe { found.as_ref() }?;
-    let mut groups = vec![0; GROUPS_MAX];
-    let mut count = libc::c_int::try_from(groups.len()).ok()?;
-    // SAFETY: the name is a C string in `strings`, and `groups` has room for `count` ids.
-    let listed = unsafe {
-        libc::getgrouplist(user.pw_name, user.pw_gid, groups.as_mut_ptr(), &raw mut count)
-    };
-    groups.get(..usize::try_from(listed).ok()?).map(<[u32]>::to_vec)
+    let user = User::from_uid(uid.into()).ok()??;
+    let groups = getgrouplist(&CString::new(user.name).ok()?, user.gid).ok()?;
+    Some(groups.into_iter().map(Gid::as_raw).collect())
 }
 
 #[cfg(test)]

@@ -6,6 +6,8 @@ use std::path::Path;
 use bb_bfs::posix::has_openat2;
 use bb_runtime::Executor;
 use bb_runtime::uring::{self, FILE_THREADS_MAX, IoDriver, Uring, UringError, UringOptions};
+use procfs_core::FromRead;
+use procfs_core::process::Status;
 use rustix::process::{getegid, getgroups};
 use rustix::thread::{CapabilitySet, capabilities};
 use serde::Serialize;
@@ -100,7 +102,8 @@ impl Host {
             disabled: read("/proc/sys/kernel/io_uring_disabled").parse().ok(),
             is_exempt: is_admin || groups.any(|gid| Some(gid.as_raw()) == group),
             has_request_cache: caches.exists().then(|| caches.join("io_kiocb").exists()),
-            has_seccomp_filter: read("/proc/self/status").contains("Seccomp:\t2"),
+            has_seccomp_filter: Status::from_file("/proc/self/status")
+                .is_ok_and(|status| status.seccomp == Some(libc::SECCOMP_MODE_FILTER)),
             enforces_selinux: read("/sys/fs/selinux/enforce") == "1",
         }
     }

@@ -17,6 +17,8 @@ use bb_proto::activity::{
 use bb_proto::{Failure, meta};
 use bb_runtime::{Instant, Rt};
 use bb_transport::{Incoming, Response};
+use procfs_core::FromRead;
+use procfs_core::process::Status;
 use rustix::time::{ClockId, clock_gettime};
 
 use super::Shard;
@@ -88,7 +90,7 @@ impl Shard {
         let ages = self.links.call_all(async |shard| shard.residency.unsynced_seconds()).await;
         let totals = self.activity_totals().await;
         let (now, cpu) = (self.ctx.rt.now(), clock_gettime(ClockId::ProcessCPUTime));
-        let process = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let process = Status::from_file("/proc/self/status").ok();
         NodeActivity {
             node: self.ctx.shared.node.0,
             incarnation: self.ctx.shared.incarnation.0,
@@ -96,7 +98,7 @@ impl Shard {
             unsynced_seconds: Some(ages.into_iter().flatten().max().unwrap_or(0)),
             totals,
             cpu_us: cpu.tv_sec.unsigned_abs() * 1_000_000 + cpu.tv_nsec.unsigned_abs() / 1_000,
-            memory_bytes: resident_bytes(&process),
+            memory_bytes: process.as_ref().and_then(resident_bytes),
             accounts,
             accounts_ms,
             throttled: self.coordinator.waits.rows(only),
@@ -136,13 +138,9 @@ fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// Parses `/proc/self/status`. `VmRSS` lacks the huge pages, which can hold the buffer pools.
-fn resident_bytes(status: &str) -> Option<u64> {
-    let kib = |key: &str| -> Option<u64> {
-        let value = status.lines().find_map(|line| line.strip_prefix(key))?;
-        value.split_whitespace().next()?.parse().ok()
-    };
-    Some((kib("VmRSS:")? + kib("HugetlbPages:").unwrap_or(0)) << 10)
+/// `VmRSS` lacks the huge pages, which can hold the buffer pools.
+fn resident_bytes(status: &Status) -> Option<u64> {
+    Some((status.vmrss? + status.hugetlbpages.unwrap_or(0)) << 10)
 }
 
 #[cfg(test)]
@@ -163,7 +161,9 @@ mod tests {
 
     #[test]
     fn resident_memory_includes_huge_pages() {
-        assert_eq!(resident_bytes("VmRSS:\t 1024 kB\nHugetlbPages:\t2048 kB\n"), Some(3 << 20));
-        assert_eq!(resident_bytes(""), None);
+        let mut status = Status::from_file("/proc/self/status").unwrap();
+        status.vmrss = Some(1024);
+        status.hugetlbpages = Some(2048);
+        assert_eq!(resident_bytes(&status), Some(3 << 20));
     }
 }

@@ -73,9 +73,7 @@ pub type Progress<'a> = &'a mut dyn FnMut(&str, u64, u64);
 
 pub(super) fn uuid(rt: &Rt) -> [u8; 16] {
     let bits = u128::from(rt.random_u64()) << 64 | u128::from(rt.random_u64());
-    // Version 4, variant 1 of RFC 9562.
-    let bits = bits & !(0xF << 76) & !(0x3 << 62) | 4 << 76 | 2 << 62;
-    bits.to_be_bytes()
+    uuid::Builder::from_random_bytes(bits.to_be_bytes()).into_uuid().into_bytes()
 }
 
 /// The superblocks, and a ring of 16 groups of the largest size.

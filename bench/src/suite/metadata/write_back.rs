@@ -3,6 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use procfs_core::FromRead;
+use procfs_core::process::Status;
 use serde_json::json;
 
 use super::targets::{self, WRITE_BACK};
@@ -152,11 +154,7 @@ fn fill(options: &Options, cluster: &Cluster, names: std::ops::Range<u64>) -> Re
 
 /// The memory of the servers, after they have evicted the records of the closed files.
 fn resident_bytes(cluster: &Cluster) -> Result<u64, String> {
-    let of = |pid: u32| {
-        let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-        let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
-        Some(line.split_whitespace().next()?.parse::<u64>().ok()? << 10)
-    };
+    let of = |pid: u32| Some(Status::from_file(format!("/proc/{pid}/status")).ok()?.rssanon? << 10);
     let servers =
         cluster.pids().into_iter().filter(|(name, _)| name != crate::suite::cluster::MOUNT_PROCESS);
     servers.map(|(name, pid)| of(pid).ok_or_else(|| format!("{name} has ended"))).sum()

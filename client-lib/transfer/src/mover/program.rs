@@ -25,6 +25,8 @@ use bb_staging::store::open_file::CHUNK_BYTES;
 use bb_staging::text::line;
 use futures_util::future::{FutureExt, LocalBoxFuture};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
+use procfs_core::FromRead;
+use procfs_core::process::Io;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tempfile::TempDir;
 
@@ -285,12 +287,11 @@ async fn feed(
 
 /// The bytes that a process and its descendants have read and written.
 fn traffic(pid: u32) -> u64 {
-    let read = |path: PathBuf| std::fs::read_to_string(path).unwrap_or_default();
-    let counters = read(format!("/proc/{pid}/io").into());
-    let own = counters.lines().take(2).filter_map(|line| line.split(' ').nth(1)?.parse().ok());
+    let own =
+        Io::from_file(format!("/proc/{pid}/io")).map_or(0, |io| io.rchar.wrapping_add(io.wchar));
     let children = Pid::from_raw(pid.cast_signed()).into_iter().flat_map(process::children);
     let children = children.map(|child| traffic(child.as_raw_pid().cast_unsigned()));
-    own.chain(children).fold(0, u64::wrapping_add)
+    children.fold(own, u64::wrapping_add)
 }
 
 /// A program, which is killed with its process group on drop.

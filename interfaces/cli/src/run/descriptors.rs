@@ -13,6 +13,8 @@ use std::path::{Path, PathBuf};
 use bb_hosted::job_mount::view::View;
 use bb_proto::meta::Residency;
 use bb_proto::mount_control::{Command, Start};
+use procfs_core::FromRead;
+use procfs_core::process::Stat;
 use rustix::fs::{Mode, OFlags, SeekFrom, fcntl_getfl, seek};
 use rustix::io::Errno;
 
@@ -55,8 +57,7 @@ fn paths_of_caller() -> Option<Vec<PathBuf>> {
     let mut paths = Vec::new();
     if fs::read_link(format!("/proc/{parent}/exe")).ok() == std::env::current_exe().ok() {
         paths.extend(fs::read_link(format!("/proc/{parent}/fd/2")));
-        let status = fs::read_to_string(format!("/proc/{parent}/status")).ok()?;
-        status.lines().find_map(|line| line.strip_prefix("PPid:"))?.trim().clone_into(&mut parent);
+        parent = Stat::from_file(format!("/proc/{parent}/stat")).ok()?.ppid.to_string();
     }
     paths.extend(open_paths(&parent)?.into_iter().map(|(_, path)| path));
     Some(paths)

@@ -4,6 +4,8 @@ use std::fs;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
+use procfs_core::FromRead;
+use procfs_core::process::Stat;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
 fn entries(directory: &str) -> impl Iterator<Item = PathBuf> + use<> {
@@ -22,10 +24,8 @@ fn threads(pid: i32) -> impl Iterator<Item = PathBuf> {
 
 /// A zombie has exited, but its parent may never collect it.
 pub fn is_running(pid: i32) -> bool {
-    threads(pid).any(|thread| {
-        let stat = fs::read(thread.join("stat")).unwrap_or_default();
-        memchr::memrchr(b')', &stat).is_some_and(|end| !stat[end..].starts_with(b") Z"))
-    })
+    threads(pid)
+        .any(|thread| Stat::from_file(thread.join("stat")).is_ok_and(|stat| stat.state != 'Z'))
 }
 
 /// A descriptor that becomes readable when the last thread of a process has exited.

@@ -2,11 +2,14 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::ffi::{CStr, CString};
+use std::ffi::CString;
+use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bb_runtime::{Instant, Rt, ThreadPool};
+use nix::errno::Errno;
+use nix::unistd::{Gid, Group, User, getgrouplist};
 
 use super::signer::{GroupDatabase, GroupIdFuture, GroupsFuture, UserGroups};
 
@@ -15,11 +18,6 @@ const CACHE_TTL: Duration = Duration::from_secs(60);
 /// A lookup may hang. The other threads keep serving other users.
 const THREADS: usize = 4;
 const QUEUE_MAX: usize = 256;
-/// Initial and maximum size of the buffer for a database entry.
-const ENTRY_BYTES: usize = 4 << 10;
-const ENTRY_BYTES_MAX: usize = 1 << 20;
-/// The kernel's limit on the groups of a process.
-const GROUPS_MAX: usize = 65_536;
 
 type GroupCache = Rc<RefCell<BTreeMap<u32, (Instant, Rc<UserGroups>)>>>;
 
@@ -45,7 +43,9 @@ impl GroupDatabase for OsGroups {
         if let Some((_, groups)) = self.cache.borrow().get(&uid).filter(fresh) {
             return Box::pin(std::future::ready(Ok(groups.clone())));
         }
-        let lookup = self.threads.run(move || lookup_groups(uid));
+        let lookup = self.threads.run(move || {
+            lookup_groups(uid).map_err(|error| format!("cannot look up user {uid}: {error}"))
+        });
         let cache = self.cache.clone();
         Box::pin(async move {
             let groups = lookup.await.map_err(|error| error.to_string())??;
@@ -69,75 +69,26 @@ impl GroupDatabase for OsGroups {
 /// # Errors
 /// A message, if the database is unavailable.
 pub fn lookup_group_id(name: &str) -> Result<Option<u32>, String> {
-    let Ok(c_name) = CString::new(name) else { return Ok(None) };
-    let mut buffer = vec![0; ENTRY_BYTES];
-    loop {
-        let mut found = std::ptr::null_mut();
-        // SAFETY: all-zero is valid for this struct of integers and pointers.
-        let mut entry: libc::group = unsafe { std::mem::zeroed() };
-        let (name_ptr, len) = (c_name.as_ptr(), buffer.len());
-        // SAFETY: the name is NUL-terminated. The entry, the buffer of `len` bytes and the result
-        // pointer are writable.
-        let error = unsafe {
-            libc::getgrnam_r(name_ptr, &raw mut entry, buffer.as_mut_ptr(), len, &raw mut found)
-        };
-        match error {
-            0 => return Ok((!found.is_null()).then_some(entry.gr_gid)),
-            libc::ENOENT | libc::ESRCH | libc::EPERM => return Ok(None),
-            libc::EINTR => {}
-            libc::ERANGE if len < ENTRY_BYTES_MAX => buffer.resize(len * 2, 0),
-            error => {
-                let error = std::io::Error::from_raw_os_error(error);
-                return Err(format!("cannot look up group {name}: {error}"));
-            }
-        }
-    }
+    let group = entry(|| Group::from_name(name));
+    let group = group.map_err(|error| format!("cannot look up group {name}: {error}"))?;
+    Ok(group.map(|group| group.gid.as_raw()))
 }
 
 /// Looks up a user's groups. An unknown user has none.
-fn lookup_groups(uid: u32) -> Result<Vec<u32>, String> {
-    let mut buffer = vec![0; ENTRY_BYTES];
-    loop {
-        let mut found = std::ptr::null_mut();
-        // SAFETY: all-zero is valid for this struct of integers and pointers.
-        let mut entry: libc::passwd = unsafe { std::mem::zeroed() };
-        let len = buffer.len();
-        // SAFETY: the entry, the buffer of `len` bytes and the result pointer are writable.
-        let error = unsafe {
-            libc::getpwuid_r(uid, &raw mut entry, buffer.as_mut_ptr(), len, &raw mut found)
-        };
-        match error {
-            0 if found.is_null() => return Ok(Vec::new()),
-            // SAFETY: the entry was found, and its name points into the buffer, which is live.
-            0 => return groups_of(unsafe { CStr::from_ptr(entry.pw_name) }, entry.pw_gid),
-            libc::ENOENT | libc::ESRCH | libc::EPERM => return Ok(Vec::new()),
-            libc::EINTR => {}
-            libc::ERANGE if len < ENTRY_BYTES_MAX => buffer.resize(len * 2, 0),
-            error => {
-                let error = std::io::Error::from_raw_os_error(error);
-                return Err(format!("cannot look up user {uid}: {error}"));
-            }
-        }
-    }
+fn lookup_groups(uid: u32) -> io::Result<Vec<u32>> {
+    let Some(user) = entry(|| User::from_uid(uid.into()))? else { return Ok(Vec::new()) };
+    let groups = getgrouplist(&CString::new(user.name)?, user.gid)?;
+    Ok(groups.into_iter().map(Gid::as_raw).collect())
 }
 
-fn groups_of(name: &CStr, primary: u32) -> Result<Vec<u32>, String> {
-    let mut groups = vec![0; 64];
+/// Some NSS modules report an unknown name as an error; see getpwnam(3).
+fn entry<T>(lookup: impl Fn() -> nix::Result<Option<T>>) -> io::Result<Option<T>> {
     loop {
-        let mut count = libc::c_int::try_from(groups.len()).unwrap_or(libc::c_int::MAX);
-        // SAFETY: `name` is NUL-terminated, and `groups` has space for `count` entries.
-        let all = unsafe {
-            libc::getgrouplist(name.as_ptr(), primary, groups.as_mut_ptr(), &raw mut count)
-        };
-        let wanted = usize::try_from(count).unwrap_or(0);
-        if all >= 0 {
-            groups.truncate(wanted);
-            return Ok(groups);
+        match lookup() {
+            Err(Errno::EINTR) => {}
+            Err(Errno::ENOENT | Errno::ESRCH | Errno::EPERM) => return Ok(None),
+            result => return Ok(result?),
         }
-        if groups.len() >= GROUPS_MAX {
-            return Err(format!("a user is in more than {GROUPS_MAX} groups"));
-        }
-        groups.resize((groups.len() * 2).max(wanted).min(GROUPS_MAX), 0);
     }
 }
 
@@ -149,6 +100,12 @@ mod tests {
     fn root_has_group_0_and_an_unknown_user_has_none() {
         assert!(lookup_groups(0).expect("known").contains(&0));
         assert!(lookup_groups(4_000_000_123).expect("lookup succeeds").is_empty());
+    }
+
+    #[test]
+    fn unavailable_database_differs_from_an_unknown_name() {
+        assert!(matches!(entry::<User>(|| Err(Errno::ESRCH)), Ok(None)));
+        assert!(entry::<User>(|| Err(Errno::EIO)).is_err());
     }
 
     #[test]

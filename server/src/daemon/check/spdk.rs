@@ -2,6 +2,7 @@
 
 use bb_nvme::{ControllerAddress, DeviceAddress, HAS_SPDK, Provider};
 use bb_runtime::Pages;
+use procfs_core::{FromRead, Meminfo};
 
 use super::Finding;
 use crate::config::Config;
@@ -32,9 +33,7 @@ pub(super) fn check(config: &Config) -> Vec<Finding> {
 
 /// The size of all huge page pools. A running server has taken its part of them.
 fn reserved_huge_bytes() -> u64 {
-    let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let value = text.lines().find_map(|line| line.strip_prefix("Hugetlb:")?.strip_suffix("kB"));
-    value.and_then(|kib| kib.trim().parse::<u64>().ok()).unwrap_or(0) << 10
+    Meminfo::from_file("/proc/meminfo").ok().and_then(|memory| memory.hugetlb).unwrap_or(0)
 }
 
 /// A target accepts this connection beside that of a running server.

@@ -21,6 +21,8 @@ use bb_staging::connection::ConnectOptions;
 use bb_staging::error::{Result, invalid};
 use bb_transfer::instance_end::finish_transfers;
 use clap::Args;
+use procfs_core::FromRead;
+use procfs_core::process::Stat;
 
 use crate::output::line;
 
@@ -113,12 +115,9 @@ fn reply<T>(socket: &mut UnixStream, result: &Result<T>) -> Result<()> {
 }
 
 /// Tells a live process from a later one with its id.
-fn start_time(pid: u32) -> Option<String> {
-    let status = std::fs::read(format!("/proc/{pid}/stat")).ok()?;
-    let status = String::from_utf8_lossy(&status);
-    let fields: Vec<&str> = status.rsplit_once(") ")?.1.split(' ').collect();
-    let (state, threads, started) = (*fields.first()?, *fields.get(17)?, *fields.get(19)?);
-    (state != "Z" || threads != "1").then(|| started.to_owned())
+fn start_time(pid: u32) -> Option<u64> {
+    let stat = Stat::from_file(format!("/proc/{pid}/stat")).ok()?;
+    (stat.state != 'Z' || stat.num_threads != 1).then_some(stat.starttime)
 }
 
 /// Starts or joins the instance. Returns the owners' lock.

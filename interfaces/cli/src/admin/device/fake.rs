@@ -146,7 +146,9 @@ impl Machine {
              HugePages_Rsvd: 0\nHugepagesize: {} kB\n",
             self.huge_page_kib.get()
         );
-        self.put("/proc/meminfo", text);
+        let required = "MemFree Buffers Cached SwapCached Active Inactive SwapTotal SwapFree Dirty \
+                        Writeback Mapped Slab Committed_AS VmallocTotal VmallocUsed VmallocChunk ";
+        self.put("/proc/meminfo", text + &required.replace(' ', ": 0 kB\n"));
     }
 
     /// Makes a process use `count` of the reserved huge pages.

@@ -1,5 +1,6 @@
 //! The pool of huge pages of the default size, from which `bbd` maps its buffers.
 
+use procfs_core::{FromRead, Meminfo};
 use serde::Serialize;
 
 use super::host::Host;
@@ -19,11 +20,11 @@ pub struct HugePages {
 
 /// Returns `None` if the kernel has no huge page support.
 pub fn read(host: &Host<'_>) -> Option<HugePages> {
-    let value = |key| meminfo(host, key);
+    let memory = meminfo(host)?;
     Some(HugePages {
-        page_bytes: value("Hugepagesize:").filter(|kib| *kib > 0)? << 10,
-        total: value("HugePages_Total:")?,
-        free: value("HugePages_Free:")?.saturating_sub(value("HugePages_Rsvd:")?),
+        page_bytes: memory.hugepagesize.filter(|bytes| *bytes > 0)?,
+        total: memory.hugepages_total?,
+        free: memory.hugepages_free?.saturating_sub(memory.hugepages_rsvd?),
     })
 }
 
@@ -38,7 +39,7 @@ pub fn reserve(host: &Host<'_>, wanted_bytes: u64) -> Result<(), String> {
         return Ok(());
     }
     // The kernel would evict every cache while it tried.
-    let memory_bytes = meminfo(host, "MemTotal:").map_or(u64::MAX, |kib| kib << 10);
+    let memory_bytes = meminfo(host).map_or(u64::MAX, |memory| memory.mem_total);
     if wanted_bytes >= memory_bytes {
         let (wanted, memory) = (bytes(wanted_bytes), bytes(memory_bytes));
         return Err(format!("cannot reserve {wanted} of huge pages with {memory} of memory"));
@@ -61,7 +62,6 @@ pub fn free_unused(host: &Host<'_>) -> Result<(), String> {
     host.write(POOL_SIZE, &pool.total.saturating_sub(pool.free).to_string())
 }
 
-fn meminfo(host: &Host<'_>, key: &str) -> Option<u64> {
-    let text = host.read("/proc/meminfo")?;
-    text.lines().find_map(|line| line.strip_prefix(key))?.split_whitespace().next()?.parse().ok()
+fn meminfo(host: &Host<'_>) -> Option<Meminfo> {
+    Meminfo::from_read(host.read("/proc/meminfo")?.as_bytes()).ok()
 }

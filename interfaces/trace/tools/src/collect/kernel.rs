@@ -1,6 +1,9 @@
 //! Records what the kernel has read and written for the traced processes, so that a report notices
 //! I/O that bypasses the C library.
 
+use procfs_core::FromRead;
+use procfs_core::process::Io;
+
 use super::spools::Spools;
 use crate::clock::{SECOND_NS, now_ns};
 use crate::format::Chunk;
@@ -27,17 +30,13 @@ impl KernelCounters {
         let mut read_bytes = 0;
         let mut write_bytes = 0;
         for pid in spools.pids() {
-            let text = std::fs::read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
-            read_bytes += counter(&text, "read_bytes: ");
-            write_bytes += counter(&text, "write_bytes: ");
+            let Ok(io) = Io::from_file(format!("/proc/{pid}/io")) else { continue };
+            read_bytes += io.read_bytes;
+            write_bytes += io.write_bytes;
         }
         chunk.kernel_read_bytes += advance(&mut self.read_bytes, read_bytes);
         chunk.kernel_write_bytes += advance(&mut self.write_bytes, write_bytes);
     }
-}
-
-fn counter(text: &str, label: &str) -> u64 {
-    text.lines().find_map(|line| line.strip_prefix(label)?.parse().ok()).unwrap_or(0)
 }
 
 /// Returns the increase to record.
