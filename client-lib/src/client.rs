@@ -123,8 +123,6 @@ pub(crate) struct Inner {
     pub background_closes: Cell<u32>,
     /// True once the warning about a reduced N for new groups has been logged.
     pub warned_reduced_geometry: Cell<bool>,
-    #[cfg(feature = "mutants")]
-    injection: Cell<Option<bb_mutants::Injection>>,
 }
 
 impl Client {
@@ -193,8 +191,6 @@ impl Client {
             cuts: crate::write::background::Cuts::default(),
             background_closes: Cell::new(0),
             warned_reduced_geometry: Cell::new(false),
-            #[cfg(feature = "mutants")]
-            injection: Cell::new(None),
             options: options.clone(),
         };
         let credentials = Rc::new(options.credentials.clone());
@@ -210,14 +206,6 @@ impl Client {
         let meter = self.meter.for_user(&self.inner.session, credentials.uid);
         let credentials = Rc::new(credentials);
         Self { inner: self.inner.clone(), credentials, meter, ..*self }
-    }
-
-    /// Injects a mutant on this thread until the client is dropped.
-    #[cfg(feature = "mutants")]
-    #[deprecated = "use `Mutant::inject`"]
-    pub fn plant(&self, mutant: crate::Mutant) {
-        drop(self.inner.injection.take());
-        self.inner.injection.set(Some(mutant.inject()));
     }
 
     /// Describes the client's files and memory, for debugging.

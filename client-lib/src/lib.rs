@@ -40,7 +40,7 @@ pub use bb_cluster::{
     slice_labels,
 };
 #[cfg(feature = "mutants")]
-pub use bb_mutants::{Mutant, Mutant as Planted};
+pub use bb_mutants::Mutant;
 pub use bb_pgio::PgStats;
 pub use bb_proto::tree::{TreeInfo, TreeMode, TreeState};
 pub use bb_proto::write_back::{PublishFailure, PublishState};

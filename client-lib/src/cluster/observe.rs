@@ -202,15 +202,6 @@ impl Observer {
         self.mixed.get().is_some()
     }
 
-    /// Former name of [`Self::poll`].
-    ///
-    /// # Errors
-    /// As for [`Self::poll`].
-    #[deprecated = "use `poll`"]
-    pub async fn look(&self, timeout: Duration) -> Result<ClusterView> {
-        self.poll(timeout).await
-    }
-
     /// Checks that no seed belongs to another cluster than `source`, which supplied `map`.
     async fn check_seeds(
         &self,
