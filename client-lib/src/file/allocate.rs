@@ -71,7 +71,7 @@ impl File {
         while inner.query_size(inode).await?.size < end {
             let mtime_ns = inner.rt().wall().0;
             inode.mtime_ns.set(mtime_ns);
-            if inner.update_size(inode, end, 0, false).await?.size >= end {
+            if inner.update_size(inode, end, false).await?.size >= end {
                 inode.mtime_acknowledged(mtime_ns);
                 break;
             }

@@ -77,7 +77,7 @@ impl Inner {
         let may_write = inode.write_capability.get().rights.after_exchange().allows(Rights::WRITE);
         if may_write && (raise > 0 || mtime_ns != 0 || durable_name) {
             let mtime_ns = inode.committed_mtime();
-            self.update_size(inode, raise, 0, durable_name).await?;
+            self.update_size(inode, raise, durable_name).await?;
             inode.name_is_durable.set(inode.name_is_durable.get() || durable_name);
             inode.mtime_acknowledged(mtime_ns);
             // A background request with the same mtime may have started meanwhile.

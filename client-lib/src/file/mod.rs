@@ -646,7 +646,7 @@ impl File {
         let mtime_ns = inode.committed_mtime();
         let may_write = inode.write_capability.get().rights.after_exchange().allows(Rights::WRITE);
         if (raise > 0 || !inode.name_is_durable.get()) && may_write {
-            Box::pin(inner.update_size(inode, raise, 0, !inode.name_is_durable.get())).await?;
+            Box::pin(inner.update_size(inode, raise, !inode.name_is_durable.get())).await?;
             inode.name_is_durable.set(true);
             inode.mtime_acknowledged(mtime_ns);
         }
@@ -943,12 +943,11 @@ impl Inner {
         Ok(())
     }
 
-    /// Raises the size, reserves a range at the end of the file, or makes the name durable.
+    /// Raises the size, or makes the name durable.
     pub async fn update_size(
         self: &Rc<Self>,
         inode: &Rc<Inode>,
         size: u64,
-        append: u64,
         durable_name: bool,
     ) -> Result<FileState> {
         loop {
@@ -957,7 +956,7 @@ impl Inner {
                 capability: (&capability).into(),
                 epoch: inode.epoch.get().0,
                 size,
-                append,
+                append: 0,
                 durable_name,
                 // Tells a restarted server that the file is open here.
                 open_id: inode.opens.borrow().first().map_or(0, |open| open.open_id.get()),

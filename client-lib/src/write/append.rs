@@ -25,8 +25,6 @@ use crate::waiting::Cause;
 
 /// Number of groups of one large append that are stored concurrently.
 const GROUPS_AHEAD: usize = 8;
-/// Maximum attempts of a reservation while the end of the file moves.
-const RESERVE_ATTEMPTS: u32 = 4;
 
 /// A part of an append that is ready to be committed.
 struct StoredPart {
@@ -74,11 +72,6 @@ impl Inner {
 impl Append<'_> {
     async fn run(&mut self) -> Result<()> {
         let (inner, inode) = (self.inner, self.inode);
-        // A server from before this format reserves at the file's size, which can lag behind the
-        // appends that a newer one has placed.
-        if !inner.rpc.map().has_format_8() {
-            return Box::pin(self.write_reserved()).await;
-        }
         let (mut ahead, mut declined) = (VecDeque::new(), 0);
         while self.done < self.len {
             let end = self.known_end().await?;
@@ -114,7 +107,7 @@ impl Append<'_> {
         let (inner, inode) = (self.inner, self.inode);
         if inode.region_of(inode.size()) != inode.region_of(inode.size_acknowledged.get()) {
             // A region accepts appends only after the size has reached it.
-            inner.update_size(inode, inode.unacked_end.get(), 0, false).await?;
+            inner.update_size(inode, inode.unacked_end.get(), false).await?;
         } else if inode.size() + self.len as u64 > inode.size_max.get() {
             // The file may have been truncated since.
             inner.query_size(inode).await?;
@@ -327,40 +320,6 @@ impl Append<'_> {
             inner.plan_write_back(inode);
         }
         Ok(outcome == AppendOutcome::Done)
-    }
-
-    /// Appends as older servers require: reserves a range, and writes it.
-    async fn write_reserved(&mut self) -> Result<()> {
-        let mut at = self.reserve(self.len as u64).await?;
-        let len = self.inode.writable_len(at, self.len)?;
-        for slice in self.slices(0, len) {
-            self.inner.write(self.inode, at, slice).await?;
-            at += slice.len() as u64;
-        }
-        self.done = len;
-        // Other hosts read zeros in the range until the data is committed.
-        self.inner.flush(self.inode).await
-    }
-
-    /// Reserves `len` bytes at the end of the file, or as many as the maximum file size allows, and
-    /// returns their offset.
-    ///
-    /// The server reserves at the size that it knows. This client's writes may extend beyond that
-    /// and must not be overwritten, so the request includes their end.
-    async fn reserve(&self, len: u64) -> Result<u64> {
-        let (inode, mut attempt) = (self.inode, 0);
-        loop {
-            let epoch = inode.epoch.get();
-            let state = self.inner.update_size(inode, inode.unacked_end.get(), len, false).await?;
-            // The file was truncated, so the server ignored the size in the request.
-            let was_truncated = state.epoch > epoch.0 && inode.dirty_end() > state.append_at;
-            // A write went past the reserved offset meanwhile.
-            let is_passed = inode.unacked_end.get() > state.append_at;
-            attempt += 1;
-            if !(was_truncated || is_passed) || attempt == RESERVE_ATTEMPTS {
-                return Ok(state.append_at);
-            }
-        }
     }
 }
 

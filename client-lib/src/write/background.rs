@@ -242,7 +242,7 @@ impl Inner {
         }
         inode.background.is_sending.set(true);
         let mtime_ns = inode.committed_mtime();
-        let sent = self.update_size(inode, end, 0, false).await;
+        let sent = self.update_size(inode, end, false).await;
         if sent.is_ok() {
             inode.mtime_acknowledged(mtime_ns);
         }

@@ -12,12 +12,11 @@ use std::time::Duration;
 use bb_proto::commit_batch::{
     BatchedCommit, COMMITS_MAX, CommitBatch, CommitBatchReply, CommitResult,
 };
-use bb_proto::{BODY_BYTES_MAX, Code, Kind, meta};
+use bb_proto::{BODY_BYTES_MAX, Kind, meta};
 use bb_runtime::sync::Notify;
 use bb_runtime::{Instant, Rt};
 use bb_transport::{Address, CallError, CallFuture, CallReply, Caller, Outgoing};
 use futures_channel::oneshot;
-use futures_util::future::join_all;
 
 /// The longest wait for other groups. A group also waits no longer than it has taken so far.
 const GATHER_MAX: Duration = Duration::from_millis(20);
@@ -113,39 +112,34 @@ impl CommitBatcher {
     }
 
     async fn send(self: Rc<Self>, to: Address, commits: Vec<Queued>) {
-        let outcomes = if commits.len() > 1 { self.send_batch(&to, &commits).await } else { None };
         // A send fails if the commit has stopped waiting.
-        if let Some(outcomes) = outcomes {
-            commits
-                .into_iter()
-                .zip(outcomes)
-                .for_each(|(one, outcome)| drop(one.reply.send(outcome)));
-            return;
+        match <[Queued; 1]>::try_from(commits) {
+            Ok([only]) => drop(only.reply.send(self.caller.call(&to, only.request).await)),
+            Err(commits) => {
+                let outcomes = self.send_batch(&to, &commits).await;
+                for (commit, outcome) in commits.into_iter().zip(outcomes) {
+                    drop(commit.reply.send(outcome));
+                }
+            }
         }
-        let send_alone =
-            async |one: Queued| drop(one.reply.send(self.caller.call(&to, one.request).await));
-        join_all(commits.into_iter().map(send_alone)).await;
     }
 
-    /// Returns an outcome for each commit, or `None` if the server's release lacks batches.
-    async fn send_batch(&self, to: &Address, commits: &[Queued]) -> Option<Vec<Outcome>> {
+    /// Returns an outcome for each commit. `commits` must not be empty.
+    async fn send_batch(&self, to: &Address, commits: &[Queued]) -> Vec<Outcome> {
         let entry = |Queued { request, .. }: &Queued| BatchedCommit {
             partition: request.target,
             config: request.fence,
             body: request.body.clone(),
         };
         let body = meta::encode(&CommitBatch { commits: commits.iter().map(entry).collect() });
-        let Outgoing { class, deadline, .. } = commits.first()?.request;
-        let for_all = |error: CallError| Some(commits.iter().map(|_| Err(error.clone())).collect());
+        let Outgoing { class, deadline, .. } = commits[0].request;
+        let for_all = |error: CallError| commits.iter().map(|_| Err(error.clone())).collect();
         let reply = match self
             .caller
             .call(to, Outgoing::new(Kind::CommitBatch, class, deadline, body))
             .await
         {
             Ok(reply) => reply,
-            Err(CallError::Refused(failure, _)) if failure.kind() == Code::Unsupported => {
-                return None;
-            }
             Err(error) => return for_all(error),
         };
         let results = meta::decode::<CommitBatchReply>(&reply.body).map(|reply| reply.results);
@@ -157,15 +151,16 @@ impl CommitBatcher {
             Some(failure) => Err(CallError::Refused(failure, reply.vitals)),
             None => Ok(CallReply { body, payload: None, vitals: reply.vitals }),
         };
-        Some(results.into_iter().map(outcome).collect())
+        results.into_iter().map(outcome).collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use bb_proto::{Failure, ServiceClass};
+    use bb_proto::{Code, Failure, ServiceClass};
     use bb_runtime::Executor;
     use bb_transport::LoadReport;
+    use futures_util::future::join_all;
 
     use super::*;
 
@@ -185,7 +180,6 @@ mod tests {
                     .map_or(reply(request.body), |failure| {
                         Err(CallError::Refused(failure, vitals))
                     }),
-                (_, "old") => Err(CallError::Refused(Failure::new(Code::Unsupported, ""), vitals)),
                 (_, "slow") => Err(CallError::TimedOut),
                 (_, name) => {
                     let commits = meta::decode::<CommitBatch>(&request.body).unwrap().commits;
@@ -222,12 +216,10 @@ mod tests {
     }
 
     #[test]
-    fn each_commit_gets_its_own_outcome_also_from_an_older_server() {
+    fn each_commit_gets_its_own_outcome() {
         let expected = Vec::from(["ok 0", "Stale", "ok 2"].map(String::from));
-        assert_eq!(commit("new", 3, 4), (expected.clone(), vec![Kind::CommitBatch]));
-        let fallback = vec![Kind::CommitBatch, Kind::Commit, Kind::Commit, Kind::Commit];
-        assert_eq!(commit("old", 3, 4), (expected, fallback));
-        assert_eq!(commit("new", 1, 4).1, [Kind::Commit]);
+        assert_eq!(commit("good", 3, 4), (expected, vec![Kind::CommitBatch]));
+        assert_eq!(commit("good", 1, 4).1, [Kind::Commit]);
     }
 
     #[test]
@@ -238,9 +230,9 @@ mod tests {
 
     #[test]
     fn batches_are_limited_in_count_and_size() {
-        assert_eq!(commit("new", 600, 4).1, [Kind::CommitBatch; 3]);
-        assert_eq!(commit("new", 4, 200 << 10).1, [Kind::CommitBatch; 2]);
-        assert_eq!(commit("new", 2, 600 << 10).1, [Kind::Commit; 2]);
+        assert_eq!(commit("good", 600, 4).1, [Kind::CommitBatch; 3]);
+        assert_eq!(commit("good", 4, 200 << 10).1, [Kind::CommitBatch; 2]);
+        assert_eq!(commit("good", 2, 600 << 10).1, [Kind::Commit; 2]);
     }
 
     #[test]

@@ -2,6 +2,8 @@
 //! Nothing is durable, and all servers share one state. Requests and replies are delayed at random,
 //! so they can be reordered.
 
+mod commits;
+
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -317,9 +319,7 @@ impl Caller for Handle {
                 return Err(CallError::TimedOut);
             }
             if request.kind == Kind::CommitBatch {
-                // Like an older server, so that hooks see every commit.
-                let failure = Failure::new(Code::Unsupported, "");
-                return Err(CallError::Refused(failure, Default::default()));
+                return fake.call_batch(&to, &request).await;
             }
             if let Some(failure) = fake.misaddressed(node, &request) {
                 rt.sleep(delay()).await;
@@ -454,7 +454,8 @@ impl Fake {
                 let stale = || Failure::new(Code::Stale, "");
                 Ok((Vec::new(), bytes.cloned().ok_or_else(stale)?))
             }
-            Kind::Commit => self.commit(state, request),
+            Kind::Commit => self.commit(state, request, commits::decode(request)?),
+            Kind::Append => self.append(state, request),
             Kind::CancelCommit => {
                 let cancel: meta::CancelCommit = meta::decode(&request.body)?;
                 let pg = PgId::from(cancel.pg);
@@ -501,7 +502,7 @@ impl Fake {
             Kind::FileStat => {
                 let body: meta::FileStat = meta::decode(&request.body)?;
                 let file = state.file_by(body.fid.into())?;
-                let mut reply = file_state(file, 0);
+                let mut reply = file_state(file);
                 if let Some(after) = body.truncates_after {
                     let sizes = file.truncates.range(after + 1..).map(|(_, size)| *size);
                     reply.size = sizes.min().unwrap_or(u64::MAX);
@@ -518,7 +519,7 @@ impl Fake {
                 }
                 let file = state.file_by(capability.fid)?;
                 truncate_file(file, body.size);
-                let reply = meta::encode(&file_state(file, 0));
+                let reply = meta::encode(&file_state(file));
                 state.results.insert(key, Ok(reply.clone()));
                 no_payload(reply)
             }
@@ -558,9 +559,7 @@ impl Fake {
         }
     }
 
-    fn commit(&self, state: &mut State, request: &Outgoing) -> Served {
-        let commit = Commit::decode(&request.body)
-            .map_err(|error| Failure::new(Code::Invalid, error.to_string()))?;
+    fn commit(&self, state: &mut State, request: &Outgoing, commit: Commit) -> Served {
         let (pg, partition) = (commit.descriptor.pg, PartitionId(request.target));
         if state.applied.contains(&(pg, partition)) {
             return no_payload(Vec::new());
@@ -751,7 +750,7 @@ fn start_of(state: &State, file: &FakeFile) -> Option<meta::FileStart> {
 fn file_size(state: &mut State, request: &Outgoing) -> Served {
     let body: meta::FileSize = meta::decode(&request.body)?;
     let capability = Capability::from(&body.capability);
-    let changes = body.size > 0 || body.append > 0 || body.mtime_ns != 0;
+    let changes = body.size > 0 || body.mtime_ns != 0;
     let changes = changes && request.kind != Kind::FileClose;
     state.check(&capability, if changes { Rights::WRITE } else { Rights(0) })?;
     let name_fails = body.durable_name && state.names_fail;
@@ -764,19 +763,17 @@ fn file_size(state: &mut State, request: &Outgoing) -> Served {
         return Err(Failure::errno(libc::EIO, "the name"));
     }
     file.durable_names += u32::from(body.durable_name);
-    let append_at = file.size;
-    file.size += body.append;
     if request.kind == Kind::FileClose {
         // A close may arrive twice.
         file.opens = file.opens.saturating_sub(1);
     }
-    let reply = file_state(file, append_at);
+    let reply = file_state(file);
     no_payload(meta::encode(&reply))
 }
 
-fn file_state(file: &FakeFile, append_at: u64) -> meta::FileState {
+fn file_state(file: &FakeFile) -> meta::FileState {
     let (size, epoch, mtime_ns) = (file.size, file.epoch, file.mtime_ns);
-    meta::FileState { size, epoch, mtime_ns, append_at, known: true, ..Default::default() }
+    meta::FileState { size, epoch, mtime_ns, known: true, ..Default::default() }
 }
 
 /// Removes a range from the fragments.
