@@ -93,8 +93,6 @@ impl Client {
     /// Chooses whether all later opens of this client and its clones are coherent. A read
     /// through such an open sees every write that has returned through another, on any client. The
     /// later of two writes wins, and the size counts both.
-    ///
-    /// Until all servers support that, writable opens are [strict](File::make_strict) instead.
     pub fn set_coherent(&self, is_coherent: bool) {
         self.inner.holders.is_enabled.set(is_coherent);
     }

@@ -76,7 +76,7 @@ impl Client {
 
 impl Observer {
     /// The latest state of the rebalance that the coordinator or its successor knows. `None` before
-    /// the first poll, and until all servers support rebalancing.
+    /// the first poll.
     #[doc(hidden)]
     pub async fn rebalance_status(
         &self,

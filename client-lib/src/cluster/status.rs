@@ -62,7 +62,7 @@ impl Observer {
 
 impl Client {
     /// The age of the oldest data that the backing file system lacks. `None` if the `reports` show no
-    /// such data, or if the servers are too old to tell.
+    /// such data, or if no server replies.
     pub async fn unsynced_seconds(&self, reports: &[NodeReport]) -> Option<u64> {
         let ask = async |address| {
             let reply = self.inner.rpc.call_node(address, Kind::Activity, Vec::new()).await.ok()?;

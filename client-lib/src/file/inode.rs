@@ -201,7 +201,7 @@ fn whole_runs(handle: &FileHandle) -> impl Iterator<Item = (u32, u32)> + '_ {
     handle.runs.iter().map(|run| (*run, RUN_REGIONS))
 }
 
-/// The maximum file size. Older servers do not send it.
+/// The maximum file size. A handle without rights has none.
 fn size_max(handle: &FileHandle) -> u64 {
     handle.size_max.unwrap_or(u64::MAX).min(i64::MAX.cast_unsigned())
 }

@@ -45,8 +45,6 @@ pub(crate) struct FileLocks {
 pub(crate) struct Locks {
     pub(super) files: RefCell<BTreeMap<Fid, Rc<FileLocks>>>,
     version: Cell<u64>,
-    /// True once the servers are known to support locks.
-    pub(super) are_supported: Cell<bool>,
 }
 
 impl FileLocks {
@@ -115,11 +113,7 @@ impl Inner {
         let (reply, session) = loop {
             expiries = self.session.expiries();
             let capability = locks.capability();
-            let keeps_lapsed_locks = self.rpc.map().has_format_19();
             if capability.session != held.session {
-                if holds && !keeps_lapsed_locks {
-                    return Err(lose(locks, owner));
-                }
                 request.former_session = held.session.0;
                 request.was_revoked = held.expiries == expiries;
             }
@@ -135,9 +129,7 @@ impl Inner {
                     if !holds {
                         break (LockReply::default(), capability.session);
                     }
-                    if !keeps_lapsed_locks
-                        || !self.renew_capability(&error, &inode, capability.session).await
-                    {
+                    if !self.renew_capability(&error, &inode, capability.session).await {
                         return Err(lose(locks, owner));
                     }
                 }

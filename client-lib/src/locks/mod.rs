@@ -11,12 +11,11 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bb_proto::meta::{self, LockOutcome, LockOwnerId, LockRange, LockReply, TestLock};
-use bb_proto::{Code, Kind, Rights};
+use bb_proto::{Kind, Rights};
 
 use crate::connection::rpc::Request;
 use crate::error::{Error, Result};
 use crate::file::File;
-use crate::namespace::place::Place;
 
 pub(crate) use self::holdings::Locks;
 
@@ -95,7 +94,6 @@ impl File {
         if let LockOwner::Fcntl(_) = lock.owner {
             file.check_access(if lock.exclusive { Rights::WRITE } else { Rights::READ })?;
         }
-        file.check_lock_support().await?;
         let deadline = patience.map(|patience| rt.now() + patience);
         loop {
             let reply = file.try_lock(lock, &wanted).await?;
@@ -169,7 +167,6 @@ impl File {
     /// [`Error`].
     pub async fn test_lock(&self, lock: &Lock) -> Result<Option<LockConflict>> {
         let file = self.on_server().await?;
-        file.check_lock_support().await?;
         loop {
             let reply = file.send_test(lock, Duration::ZERO).await?;
             if reply.outcome() != LockOutcome::Grace {
@@ -212,23 +209,5 @@ impl File {
         {
             self.inode.fail(error);
         }
-    }
-
-    /// An older server closes the connection when it gets a lock request. It does refuse a lookup,
-    /// which was added in the same release.
-    async fn check_lock_support(&self) -> Result<()> {
-        let are_supported = &self.client.inner.locks.are_supported;
-        if !are_supported.get() {
-            match self.client.lookup(Place::Path(b"/")).await {
-                Err(error) if error.is(Code::Unsupported) => {
-                    return Err(Error::errno_of(
-                        libc::ENOLCK,
-                        "the server has no locks; upgrade it",
-                    ));
-                }
-                _ => are_supported.set(true),
-            }
-        }
-        Ok(())
     }
 }

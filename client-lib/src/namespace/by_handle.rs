@@ -4,7 +4,7 @@
 //! that right before its first write or truncate, and the server then clears the bits.
 
 use bb_proto::meta::{self, Attributes, NamespaceOp, OpOpen, Reopen};
-use bb_proto::{Capability, Code, Fid, Rights};
+use bb_proto::{Capability, Fid, Rights};
 
 use super::ReplyDetail;
 use crate::client::Client;
@@ -142,17 +142,15 @@ impl File {
     }
 
     /// The current attributes on the backing file system. Returns `None` if the file cannot be
-    /// reached there, or if the server is too old to report them.
+    /// reached there.
     pub(crate) async fn query_attributes(&self) -> Result<Option<Attributes>> {
         let Some(proof) = self.proof() else { return Ok(None) };
         let op = NamespaceOp::Fstat(proof);
-        match self.client.admitted_op(op, ReplyDetail::Attributes).await {
-            Err(error) if error.is(Code::Unsupported) => Ok(None),
-            reply => Ok(reply?.attributes.map(|attributes| {
-                let ctime_ns = attributes.ctime_ns.max(self.inode.mtime_ns.get());
-                Attributes { ctime_ns, ..attributes }
-            })),
-        }
+        let reply = self.client.admitted_op(op, ReplyDetail::Attributes).await?;
+        Ok(reply.attributes.map(|attributes| {
+            let ctime_ns = attributes.ctime_ns.max(self.inode.mtime_ns.get());
+            Attributes { ctime_ns, ..attributes }
+        }))
     }
 
     /// Queries the size. Unlike [`Self::fstat`], this does not involve the backing file system.

@@ -125,8 +125,7 @@ impl Client {
     pub async fn backing_ctime_ns(&self, path: &[u8]) -> Result<i64> {
         // A sync recalls no lease.
         let reply = self.uncached_stat(path_op(path)?).await?;
-        let of_older_server = reply.attributes.map(|attributes| attributes.ctime_ns);
-        reply.backing_ctime_ns.or(of_older_server).ok_or_else(|| missing("attributes"))
+        reply.backing_ctime_ns.ok_or_else(|| missing("backing ctime"))
     }
 
     /// The birth time on the backing file system, in nanoseconds since 1970, if that file system and

@@ -86,12 +86,9 @@ impl Entry {
         Self { attributes, handle: Handle(Arc::new(handle)), xattr_names }
     }
 
-    /// The entry in a reply. An older server sends none.
+    /// The entry in the reply to a request that has asked for one.
     pub(crate) fn required(found: Option<Box<FoundEntry>>) -> Result<Self> {
-        let detail = "the server does not issue handles; upgrade it";
-        found
-            .map(|found| Self::new(*found))
-            .ok_or_else(|| Error::errno_of(libc::EOPNOTSUPP, detail))
+        found.map(|found| Self::new(*found)).ok_or_else(|| super::missing("entry"))
     }
 }
 

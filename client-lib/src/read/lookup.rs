@@ -50,7 +50,6 @@ impl Inner {
             LookupScope::Fresh => (wanted.end.min(region_end), None),
             _ => (start.saturating_add(page_bytes), None),
         };
-        // This also serves a strided reader if the server is too old for records.
         let follows_group =
             reach == LookupScope::Narrow || records.is_some_and(|records| records.end > end);
         let uses_cache = reach != LookupScope::Fresh;

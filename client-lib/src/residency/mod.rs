@@ -39,7 +39,7 @@ pub struct Operation {
     client: Client,
     inode: Rc<Inode>,
     opened: Rc<InodeOpen>,
-    remainder: Option<OperationSpec>,
+    remainder: OperationSpec,
     id: Rc<Cell<OpId>>,
     cancelled: Rc<Cell<bool>>,
 }
@@ -62,15 +62,15 @@ impl OperationSpec {
                 && matches!(self.residency, Residency::Sync | Residency::Prestage)
     }
 
-    /// The work to repeat if the operation `id` is lost. A server of the previous release may not
-    /// have discarded the dirty data yet, and by now that can include later writes.
-    fn remainder(self, id: OpId) -> Option<Self> {
+    /// The work to repeat if the operation is lost. The server has discarded the dirty data before
+    /// its reply, and a second discard would include later writes.
+    fn remainder(self) -> Self {
         if !self.discards() {
-            return Some(self);
+            return self;
         }
         let is_purge = self.residency == Residency::PurgeDirty;
         let residency = if is_purge { Residency::Purge } else { self.residency };
-        (id.0 & meta::OPERATION_DISCARDS != 0).then_some(Self { residency, force: 0, ..self })
+        Self { residency, force: 0, ..self }
     }
 }
 
@@ -184,7 +184,7 @@ impl File {
         if spec.discards() {
             file.client.inner.query_size(&file.inode).await?;
         }
-        let remainder = spec.remainder(id.get());
+        let remainder = spec.remainder();
         Ok(Operation { client, inode, opened, remainder, id, cancelled: Rc::default() })
     }
 
@@ -252,7 +252,6 @@ impl Operation {
             }
             if let Some(failure) = &state.failure
                 && is_lost(failure)
-                && let Some(remainder) = self.remainder
                 && !self.cancelled.get()
                 && rpc.rt().now() < *deadline.get_or_insert_with(|| rpc.deadline())
             {
@@ -262,7 +261,7 @@ impl Operation {
                 }
                 rpc.back_off(attempt).await;
                 attempt += 1;
-                self.id.set(start(&self.client, &self.inode, &self.opened, remainder).await?);
+                self.id.set(start(&self.client, &self.inode, &self.opened, self.remainder).await?);
                 continue;
             }
             progress(&state);

@@ -66,15 +66,12 @@ impl Client {
         }
     }
 
-    /// The write-back trees, sorted by path. A cluster of an older release has none.
+    /// The write-back trees, sorted by path.
     ///
     /// # Errors
     /// [`Error`](crate::Error).
     pub async fn write_back_trees(&self) -> Result<Vec<TreeInfo>> {
-        let mut trees = match self.trees().await {
-            Err(error) if error.errno() == libc::EOPNOTSUPP => Vec::new(),
-            trees => trees?,
-        };
+        let mut trees = self.trees().await?;
         trees.retain(|tree| tree.mode() == TreeMode::WriteBack);
         Ok(trees)
     }

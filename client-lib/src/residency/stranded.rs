@@ -44,7 +44,7 @@ impl Client {
     /// the retained data. A failure that affects only some files is reported in the listing.
     ///
     /// # Errors
-    /// `EPERM` if the servers run release 0.4 or earlier, and the caller is no administrator.
+    /// `EPERM` if the servers refuse the caller's credentials.
     pub async fn stranded_files(&self) -> Result<StrandedListing> {
         let list = async |partition| {
             let (mut pages, mut after) = (Vec::new(), None);

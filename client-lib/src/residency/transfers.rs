@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bb_proto::meta::{self, Credentials};
 use bb_proto::transfer::{Action, QueueReply, QueueRequest, WAIT_MS_MAX};
-use bb_proto::{BODY_BYTES_MAX, Code, Kind, partition_of_user};
+use bb_proto::{BODY_BYTES_MAX, Kind, partition_of_user};
 
 use crate::client::Client;
 use crate::connection::rpc::Request;
@@ -15,7 +15,7 @@ impl Client {
     /// retried across failovers.
     ///
     /// # Errors
-    /// [`Error`], with `EOPNOTSUPP` until all servers have a queue.
+    /// [`Error`].
     #[doc(hidden)]
     pub async fn transfer_queue(&self, uid: u32, action: Option<Action>) -> Result<QueueReply> {
         let wait_ms = match &action {
@@ -33,13 +33,7 @@ impl Client {
         let mut request = Request::new(Kind::TransferQueue, body);
         request.server_wait = Duration::from_millis(wait_ms.min(WAIT_MS_MAX).into());
         let rpc = &self.inner.rpc;
-        match rpc.call(partition_of_user(uid, rpc.map().partition_count()), &request).await {
-            Ok(reply) => Ok(meta::decode(&reply.body)?),
-            Err(Error::Refused(failure)) if failure.kind() == Code::Unsupported => {
-                let detail = "transfers need a newer release on the servers".to_owned();
-                Err(Error::Errno { errno: libc::EOPNOTSUPP, detail })
-            }
-            Err(error) => Err(error),
-        }
+        let reply = rpc.call(partition_of_user(uid, rpc.map().partition_count()), &request).await?;
+        Ok(meta::decode(&reply.body)?)
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bb_proto::meta::PFid;
 use bb_proto::tree::{TreeAction, TreeInfo, TreeMode, TreeReply, TreeRequest, TreeState};
-use bb_proto::{Code, Kind, meta};
+use bb_proto::{Kind, meta};
 
 use crate::client::Client;
 use crate::error::{Error, Result};
@@ -18,7 +18,7 @@ impl Client {
     ///
     /// # Errors
     /// `EPERM` unless the caller owns the directory or is root. `EINVAL` if trees would nest, are
-    /// forbidden or exceed a limit. `EOPNOTSUPP` until all servers are upgraded.
+    /// forbidden or exceed a limit.
     pub async fn cache_tree(&self, path: &[u8]) -> Result<TreeInfo> {
         let mut reply = self.tree_request(TreeAction::Cache(validate_path(path)?)).await?;
         reply.trees.pop().ok_or_else(|| Error::Protocol("missing tree".to_owned()))
@@ -36,7 +36,7 @@ impl Client {
     /// All trees, sorted by path. A path is empty if the caller may not see it.
     ///
     /// # Errors
-    /// `EOPNOTSUPP` if no server is upgraded, or a timeout.
+    /// [`Error`].
     pub async fn trees(&self) -> Result<Vec<TreeInfo>> {
         Ok(self.tree_request(TreeAction::List(())).await?.trees)
     }
@@ -126,13 +126,8 @@ impl Client {
     ) -> Result<TreeReply> {
         let credentials = self.inner.session.identity.credentials(&self.credentials);
         let body = meta::encode(&TreeRequest { credentials, action: Some(action), from });
-        let reply: TreeReply = match self.inner.rpc.call_any(Kind::Tree, || body.clone()).await {
-            Err(error) if error.is(Code::Unsupported) => {
-                let why = "all servers must first run this release";
-                return Err(Error::errno_of(libc::EOPNOTSUPP, why));
-            }
-            reply => meta::decode(&reply?.body)?,
-        };
+        let reply = self.inner.rpc.call_any(Kind::Tree, || body.clone()).await?;
+        let reply: TreeReply = meta::decode(&reply.body)?;
         if reply.errno == 0 { Ok(reply) } else { Err(Error::errno_of(reply.errno, reply.refusal)) }
     }
 }

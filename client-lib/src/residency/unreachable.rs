@@ -64,8 +64,7 @@ fn departed(tree: &TreeInfo, roots: &Paths) -> BTreeMap<Vec<u8>, Vec<u8>> {
 }
 
 impl Client {
-    /// Looks for unreachable data at and below the `paths`. Servers before release 0.4 report only
-    /// stranded files, and only to root.
+    /// Looks for unreachable data at and below the `paths`.
     ///
     /// # Errors
     /// [`Error`] if the check is incomplete.
@@ -133,14 +132,7 @@ impl Client {
             let mut files = Vec::new();
             let mut after = None;
             loop {
-                let page =
-                    match self.list_stranded(PartitionId(partition), after, None, roots).await {
-                        // An older server takes this for the administrator's request.
-                        Err(error) if matches!(error.errno(), libc::EPERM | libc::EOPNOTSUPP) => {
-                            return Ok(files);
-                        }
-                        page => page?,
-                    };
+                let page = self.list_stranded(PartitionId(partition), after, None, roots).await?;
                 files.extend(page.files);
                 after = page.next;
                 if after.is_none() {
@@ -161,12 +153,7 @@ impl Client {
     /// [`Error`] of the request.
     #[doc(hidden)]
     pub async fn follow_moved_trees(&self) -> Result<Vec<TreeInfo>> {
-        match self.tree_request(TreeAction::Moved(())).await {
-            Err(error) if matches!(error.errno(), libc::EINVAL | libc::EOPNOTSUPP) => {
-                Ok(Vec::new())
-            }
-            reply => Ok(reply?.trees),
-        }
+        Ok(self.tree_request(TreeAction::Moved(())).await?.trees)
     }
 
     /// The moved trees whose former or present place overlaps the `roots`.

@@ -42,22 +42,17 @@ impl<'a> BufferTree<'a> {
         Self { is_wanted, ..self }
     }
 
-    /// An older server sends no attributes, and any server may omit some.
+    /// The server may omit the attributes of some entries.
     async fn entries(
         &self,
         directory: Place<'_>,
         cursor: &mut DirectoryCursor,
     ) -> Result<Vec<(DirEntry, Option<Attributes>)>, Error> {
         if self.with_attributes {
-            match self.client.read_directory_plus(directory, cursor).await {
-                Err(error) if error.errno() == libc::EOPNOTSUPP => {}
-                page => {
-                    let page = page?.into_iter();
-                    return Ok(page
-                        .map(|(entry, of)| (entry, of.map(|of| of.attributes)))
-                        .collect());
-                }
-            }
+            let page = self.client.read_directory_plus(directory, cursor).await?.into_iter();
+            return Ok(page
+                .map(|(entry, found)| (entry, found.map(|found| found.attributes)))
+                .collect());
         }
         let page = self.client.read_directory(directory, cursor).await?;
         Ok(page.into_iter().map(|entry| (entry, None)).collect())
@@ -81,10 +76,8 @@ impl Source for BufferTree<'_> {
     async fn root(&self, path: &[u8]) -> Result<Node<Attributes>, Failure> {
         // Only a lookup counts the buffer's data in the blocks, which a copy uses to detect holes.
         if self.with_attributes {
-            match self.client.lookup(Place::Path(path)).await {
-                Err(error) if error.errno() == libc::EOPNOTSUPP => {}
-                found => return examined(path.to_vec(), found.map(|entry| entry.attributes)),
-            }
+            let found = self.client.lookup(Place::Path(path)).await;
+            return examined(path.to_vec(), found.map(|entry| entry.attributes));
         }
         examined(path.to_vec(), self.client.stat(path).await)
     }

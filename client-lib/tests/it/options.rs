@@ -245,14 +245,13 @@ fn noncontiguous_records_are_fetched_with_vectored_reads() {
     assert!(gets <= reads * 3 / 4, "{gets} requests for {reads} reads");
 }
 
-/// The fake ignores the records of a lookup, like an older server.
+/// The fake ignores the records of a lookup.
 #[test]
 fn sparse_reader_may_change_its_records() {
     let order = || [1, 0, 7].into_iter().flat_map(|first| (first..RECORDS).step_by(20));
     assert!(reading_records(order()) <= 2 * order().count() as u64);
 }
 
-/// The fake's reply has no mount point, like that of an older server.
 #[test]
 fn mount_point_is_unknown_if_the_server_reports_none() {
     let executor = Executor::simulated(7);
