@@ -73,7 +73,6 @@ pub(crate) struct Inner {
     pub rpc: Rpc,
     pub session: Rc<Session>,
     pub io: PgIo,
-    pub throttle: Throttle,
     pub options: Rc<ClientOptions>,
     /// How long a write waits for space, if that is less than the command timeout.
     pub space_timeout: Cell<Option<Duration>>,
@@ -123,6 +122,7 @@ pub(crate) struct Inner {
     pub background_closes: Cell<u32>,
     /// True once the warning about a reduced N for new groups has been logged.
     pub warned_reduced_geometry: Cell<bool>,
+    pub throttle: Rc<Throttle>,
 }
 
 impl Client {
@@ -146,19 +146,19 @@ impl Client {
         // A single request must not outlast the call that it belongs to.
         options.request_timeout = options.request_timeout.min(options.command_timeout);
         let options = Rc::new(options);
-        let link = Rpc::connect(rt.clone(), pool.clone(), caller, addresses, &options).await?;
-        check_slice(&link.map(), &options)?;
-        let cache = link.cache().clone();
-        let session = Session::open(link.clone(), options.clone()).await?;
+        let rpc = Rpc::connect(rt.clone(), pool.clone(), caller, addresses, &options).await?;
+        check_slice(&rpc.map(), &options)?;
+        let cache = rpc.cache().clone();
+        let session = Session::open(rpc.clone(), options.clone()).await?;
         let limits = Limits {
             operation_timeout: options.command_timeout,
             deterministic: options.deterministic,
             ..Limits::default()
         };
-        let io = PgIo::new(rt, pool, link.payers().clone(), Rc::new(link.clone()), limits);
+        let io = PgIo::new(rt, pool, rpc.payers().clone(), Rc::new(rpc.clone()), limits);
+        let throttle = Rc::new(Throttle::new(&rpc, &session));
         let inner = Inner {
-            throttle: Throttle::new(&link),
-            rpc: link,
+            rpc,
             session,
             io,
             space_timeout: Cell::new(None),
@@ -191,6 +191,7 @@ impl Client {
             cuts: crate::write::background::Cuts::default(),
             background_closes: Cell::new(0),
             warned_reduced_geometry: Cell::new(false),
+            throttle,
             options: options.clone(),
         };
         let credentials = Rc::new(options.credentials.clone());
@@ -412,7 +413,7 @@ impl Inner {
     /// the new server process. Returns true if the file is open there now.
     pub async fn reopen_after_restart(self: &Rc<Self>, inode: &Rc<Inode>) -> bool {
         let one = self.recovering.acquire(1).await;
-        let process = || self.rpc.process_of(self.record_partition(inode.fid));
+        let process = || self.rpc.process_of(self.rpc.record_partition(inode.fid));
         if let Some((server, when)) = inode.reopened_at.get()
             && Some(server) == process()
         {

@@ -16,8 +16,9 @@ use bb_transport::{Address, CallFuture, Outgoing};
 
 use super::payers::data_headroom;
 use super::usage::Meter;
-use crate::client::{Client, Inner};
+use crate::client::Client;
 use crate::connection::rpc::{Request, Rpc};
+use crate::connection::session::Session;
 use crate::error::Result;
 use crate::file::File;
 use crate::file::inode::Inode;
@@ -38,6 +39,8 @@ const WRITE_TURN_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// The gates of a client.
 pub(crate) struct Throttle {
+    rpc: Rpc,
+    session: Rc<Session>,
     link: Rc<dyn Link>,
     gates: RecentMap<Payer, Rc<Gate>>,
     directories: Directories,
@@ -45,13 +48,58 @@ pub(crate) struct Throttle {
 }
 
 impl Throttle {
-    pub fn new(rpc: &Rpc) -> Self {
+    pub fn new(rpc: &Rpc, session: &Rc<Session>) -> Self {
         Self {
+            rpc: rpc.clone(),
+            session: session.clone(),
             link: Rc::new(rpc.clone()),
             gates: RecentMap::new(GATE_LIFETIME),
             directories: Directories::default(),
             writes: FairQueue::new(rpc.rt(), WRITE_WINDOW_BYTES),
         }
+    }
+
+    /// Whether any QoS rule exists.
+    #[inline]
+    pub fn has_rules(&self) -> bool {
+        self.rpc.payers().stamp().has_rules()
+    }
+
+    async fn gate(&self, meter: &Meter, path: u32) -> Result<Rc<Gate>> {
+        let (payer, stamp) = (Payer { path, ..meter.payer() }, self.rpc.payers().stamp());
+        let create = || Rc::new(Gate::new(payer, meter.job_id(), false));
+        let gate = self.gates.keep(payer, self.rpc.rt().cached_now(), create);
+        if gate.stamp() < stamp {
+            gate.set_terms(Box::pin(self.terms(payer, stamp)).await?);
+        }
+        Ok(gate)
+    }
+
+    async fn terms(&self, payer: Payer, stamp: Stamp) -> Result<Terms> {
+        if !stamp.has_rules() {
+            return Ok(Terms { stamp: stamp.0, ..bb_qos::Rules::default().terms(payer) });
+        }
+        let body = || meta::encode(&GetTerms { payer, stamp: stamp.0 });
+        let call =
+            self.rpc.call_once(self.session.partition(), Request::new(Kind::QosTerms, body()));
+        let reply = match self.rpc.rt().timeout(TERMS_TIMEOUT, call).await {
+            Ok(Ok(reply)) => reply,
+            _ => self.rpc.call_any(Kind::QosTerms, body).await?,
+        };
+        Ok(meta::decode(&reply.body)?)
+    }
+
+    async fn pay(&self, gate: &Gate, cost: Cost) {
+        if !gate.try_admit(cost) {
+            Box::pin(gate.admit(&self.link, cost)).await;
+        }
+    }
+
+    /// Pays for the parts of a read that come from the backing file system.
+    pub async fn admit_gaps(&self, gate: Rc<Gate>, plans: &[ReadExtent]) {
+        let gaps = plans.iter().filter(|plan| plan.is_gap());
+        let bytes = gaps.map(|gap| gap.range.end - gap.range.start).sum();
+        self.pay(&gate, Cost::only(Class::BfsBandwidth, bytes)).await;
     }
 }
 
@@ -78,51 +126,6 @@ impl Link for Rpc {
     }
 }
 
-impl Inner {
-    /// Whether any QoS rule exists.
-    #[inline]
-    pub fn has_rules(&self) -> bool {
-        self.rpc.payers().stamp().has_rules()
-    }
-
-    async fn gate(&self, meter: &Meter, path: u32) -> Result<Rc<Gate>> {
-        let (payer, stamp) = (Payer { path, ..meter.payer() }, self.rpc.payers().stamp());
-        let create = || Rc::new(Gate::new(payer, meter.job_id(), false));
-        let gate = self.throttle.gates.keep(payer, self.rt().cached_now(), create);
-        if gate.stamp() < stamp {
-            gate.set_terms(Box::pin(self.terms(payer, stamp)).await?);
-        }
-        Ok(gate)
-    }
-
-    async fn terms(&self, payer: Payer, stamp: Stamp) -> Result<Terms> {
-        if !stamp.has_rules() {
-            return Ok(Terms { stamp: stamp.0, ..bb_qos::Rules::default().terms(payer) });
-        }
-        let body = || meta::encode(&GetTerms { payer, stamp: stamp.0 });
-        let call =
-            self.rpc.call_once(self.session.partition(), Request::new(Kind::QosTerms, body()));
-        let reply = match self.rt().timeout(TERMS_TIMEOUT, call).await {
-            Ok(Ok(reply)) => reply,
-            _ => self.rpc.call_any(Kind::QosTerms, body).await?,
-        };
-        Ok(meta::decode(&reply.body)?)
-    }
-
-    async fn pay(&self, gate: &Gate, cost: Cost) {
-        if !gate.try_admit(cost) {
-            Box::pin(gate.admit(&self.throttle.link, cost)).await;
-        }
-    }
-
-    /// Pays for the parts of a read that come from the backing file system.
-    pub async fn admit_gaps(&self, gate: Rc<Gate>, plans: &[ReadExtent]) {
-        let gaps = plans.iter().filter(|plan| plan.is_gap());
-        let bytes = gaps.map(|gap| gap.range.end - gap.range.start).sum();
-        self.pay(&gate, Cost::only(Class::BfsBandwidth, bytes)).await;
-    }
-}
-
 impl Client {
     /// Sends a namespace operation when its limits allow that.
     pub(crate) async fn admitted_op(
@@ -130,7 +133,7 @@ impl Client {
         mut op: NamespaceOp,
         detail: ReplyDetail,
     ) -> Result<NamespaceReply> {
-        if self.inner.has_rules() {
+        if self.inner.throttle.has_rules() {
             Box::pin(self.admit_op(&mut op)).await?;
         }
         if self.inner.may_have_trees() {
@@ -147,8 +150,8 @@ impl Client {
             true => Box::pin(self.path_rule(op)).await?,
             false => 0,
         };
-        let gate = self.inner.gate(&self.meter, path).await?;
-        self.inner.pay(&gate, Cost::only(Class::Operations, 1)).await;
+        let gate = self.inner.throttle.gate(&self.meter, path).await?;
+        self.inner.throttle.pay(&gate, Cost::only(Class::Operations, 1)).await;
         Ok(())
     }
 
@@ -209,7 +212,7 @@ impl File {
                 None => known.set((stamp, 0)),
             }
         }
-        let gate = inner.gate(meter, known.get().1).await?;
+        let gate = inner.throttle.gate(meter, known.get().1).await?;
         if file.local.is_none() {
             inner.rpc.payers().assign(file.fid(), &gate);
         }
@@ -222,7 +225,7 @@ impl File {
         let (mut left, mut calls) = (bytes, 1);
         while left > 0 || calls > 0 {
             let piece = left.min(piece_bytes(&gate));
-            inner.pay(&gate, transfer(piece, std::mem::take(&mut calls))).await;
+            inner.throttle.pay(&gate, transfer(piece, std::mem::take(&mut calls))).await;
             left -= piece;
         }
         Ok(())
@@ -248,10 +251,10 @@ impl File {
         let most =
             || piece_bytes(&gate).min(index(gate.headroom(Class::BfsBandwidth).max(16 << 20)));
         if len <= most() {
-            inner.pay(&gate, transfer(len, calls)).await;
+            inner.throttle.pay(&gate, transfer(len, calls)).await;
             return Ok(None);
         }
-        inner.pay(&gate, transfer(0, calls)).await;
+        inner.throttle.pay(&gate, transfer(0, calls)).await;
         let mut done = 0;
         while done < out.len() {
             let end = out.len().min(done.saturating_add(most()));
@@ -279,7 +282,7 @@ impl File {
             while !rest.is_empty() {
                 let gate = self.gate(meter).await?;
                 let (piece, later) = rest.split_at(rest.len().min(piece_bytes(&gate)));
-                inner.pay(&gate, transfer(piece.len(), (done == 0).into())).await;
+                inner.throttle.pay(&gate, transfer(piece.len(), (done == 0).into())).await;
                 let writes = &inner.throttle.writes;
                 let _turn =
                     writes.enter(gate.share(), piece.len() as u64, WRITE_TURN_WAIT_MAX).await;

@@ -135,7 +135,10 @@ async fn gather(client: Weak<Inner>, rt: Rt) {
         let member =
             inode.upgrade().zip(holder.upgrade()).map(|(inode, holder)| Member { inode, holder });
         if let Some(member) = member.filter(|member| inner.stays_parked(member)) {
-            by_partition.entry(inner.record_partition(member.inode.fid)).or_default().push(member);
+            by_partition
+                .entry(inner.rpc.record_partition(member.inode.fid))
+                .or_default()
+                .push(member);
         }
     }
     for (partition, mut members) in by_partition {

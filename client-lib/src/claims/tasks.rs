@@ -70,7 +70,7 @@ impl Inner {
         };
         let request = Request::new(Kind::Claim, meta::encode(&request));
         let rpc = self.rpc.clone();
-        let partition = self.record_partition(capability.fid);
+        let partition = self.rpc.record_partition(capability.fid);
         async move {
             // The next writer that needs the claims then has them broken.
             if let Err(error) = rpc.call(partition, &request).await {
@@ -97,7 +97,7 @@ impl Inner {
                 break_after.map(|after| u64::try_from(after.as_millis()).unwrap_or(u64::MAX));
             Request::new(Kind::Claim, meta::encode(&step.request))
         };
-        let partition = self.record_partition(inode.fid);
+        let partition = self.rpc.record_partition(inode.fid);
         let reply = holder.unless_ended(self.rpc.call_with(partition, build)).await;
         match reply.map(|reply| decode(&reply?.body)) {
             Some(Ok(reply)) => {
@@ -164,7 +164,7 @@ impl Inner {
         };
         let request = Request::new(Kind::ClaimWatch, meta::encode(&watch));
         let sent_at = self.rt().now();
-        let call = self.rpc.call(self.record_partition(inode.fid), &request);
+        let call = self.rpc.call(self.rpc.record_partition(inode.fid), &request);
         let reply = self.rt().timeout(WATCH_TIMEOUT, call).await;
         let reply = decode(&reply.map_err(|_| self.rpc.timed_out())??.body)?;
         if reply.stamp == 0 && holder.phase() == Phase::Closing {

@@ -36,7 +36,7 @@ pub(crate) async fn reclaim_opens(client: Weak<Inner>, rt: Rt) {
 impl Inner {
     /// Reclaims a file's opens, unless its present primary has them.
     pub async fn reclaim_if_moved(self: &Rc<Self>, inode: &Rc<Inode>) {
-        let process = self.rpc.process_of(self.record_partition(inode.fid));
+        let process = self.rpc.process_of(self.rpc.record_partition(inode.fid));
         if process.is_some()
             && inode.reclaimed_at.get() != process
             && self.reclaim_inode(inode).await
@@ -51,7 +51,7 @@ impl Inner {
         for opened in opens.iter().filter(|opened| !opened.closing.get()) {
             let session = opened.capability.get().session;
             let request = open_request(inode, opened, Kind::FileSize, 0);
-            let result = self.rpc.call_once(self.record_partition(inode.fid), request).await;
+            let result = self.rpc.call_once(self.rpc.record_partition(inode.fid), request).await;
             if opened.closing.get() {
                 // The reclaim may have arrived after the close. Send the close again, with retries,
                 // or the file would stay open until the session ends. The other opens do not wait

@@ -9,7 +9,10 @@ use std::time::Duration;
 use bb_cluster::{ClusterMap, Domains, MapDelta};
 use bb_pgio::{ChunkSize, Obstacle, Primary, partition_lost, while_current};
 use bb_proto::meta::{self, GetMap, GetMapReply};
-use bb_proto::{Code, Incarnation, Kind, NodeId, PartitionId, ServiceClass, Tick};
+use bb_proto::{
+    Code, Fid, Incarnation, Kind, NodeId, PartitionId, RegionIndex, ServiceClass, Tick,
+    partition_of,
+};
 use bb_runtime::sync::Notify;
 use bb_runtime::{Backoff, Buf, BufMut, BufPool, Rt};
 use bb_transport::server_list::{self, FirstMap};
@@ -503,6 +506,11 @@ impl Rpc {
             self.0.seeds.iter().filter(|seed| !all.contains(seed)).cloned().collect();
         all.extend(more);
         all
+    }
+
+    /// The partition that holds the file's record.
+    pub fn record_partition(&self, fid: Fid) -> PartitionId {
+        partition_of(fid, RegionIndex(0), self.map().partition_count())
     }
 
     /// The server process that is primary for a partition, according to the map.

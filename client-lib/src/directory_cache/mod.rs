@@ -81,7 +81,7 @@ impl Client {
         let Some(ticket) = ticket else { return self.lookup(place).await };
         let mut op = place.wrap(None, NamespaceOp::Lookup(path_op(place)?));
         self.meter.count_namespace(&op);
-        if inner.has_rules() {
+        if inner.throttle.has_rules() {
             Box::pin(self.admit_op(&mut op)).await?;
         }
         if let Some(base) = base.filter(|_| inner.may_have_trees()) {

@@ -484,7 +484,7 @@ impl File {
         offset: u64,
         mut delivery: Option<&mut Delivery>,
     ) -> Result<usize> {
-        if self.inner().has_rules() {
+        if self.inner().throttle.has_rules() {
             Box::pin(self.admit(&self.client.meter, 0)).await?;
         }
         let mut done = 0;
@@ -809,7 +809,7 @@ async fn close_writer(
         });
         let request = Request::new(Kind::FileClose, body);
         sent_at = inner.rt().now();
-        match inner.rpc.call(inner.record_partition(inode.fid), &request).await {
+        match inner.rpc.call(inner.rpc.record_partition(inode.fid), &request).await {
             Err(error) if inner.renew_capability(&error, inode, capability.session).await => {}
             sent => break sent,
         }
@@ -853,7 +853,7 @@ pub(crate) async fn close_in_background(
     let in_flight = inner.background_closes.replace(inner.background_closes.get() + 1);
     let rt = inner.rt().clone();
     let mut sent = bb_runtime::boxed(|| async move {
-        if let Err(error) = inner.rpc.call(inner.record_partition(fid), &request).await {
+        if let Err(error) = inner.rpc.call(inner.rpc.record_partition(fid), &request).await {
             tracing::debug!(%fid, %error, "background close failed");
         }
         inner.background_closes.set(inner.background_closes.get() - 1);
@@ -917,7 +917,7 @@ impl Inner {
             let body = FileStat { fid: inode.fid.into(), ..FileStat::default() };
             let request = Request::new(Kind::FileStat, meta::encode(&body));
             let sent_at = self.rt().now();
-            let reply = self.rpc.call(self.record_partition(inode.fid), &request).await?;
+            let reply = self.rpc.call(self.rpc.record_partition(inode.fid), &request).await?;
             let state: FileState = meta::decode(&reply.body)?;
             inode.size_requested_at.set(sent_at);
             let reordered = sent_at < inode.size_updated_at.get()
@@ -965,7 +965,7 @@ impl Inner {
             });
             let request = Request::new(Kind::FileSize, body);
             let sent_at = self.rt().now();
-            match self.rpc.call(self.record_partition(inode.fid), &request).await {
+            match self.rpc.call(self.rpc.record_partition(inode.fid), &request).await {
                 Ok(reply) => {
                     let state: FileState = meta::decode(&reply.body)?;
                     inode.apply_state(&state, sent_at, self.rt().now());

@@ -44,7 +44,7 @@ impl File {
         if file.opened.is_deferred() && size > 0 {
             file.inode.writable_len(size - 1, 1)?;
         }
-        if file.inner().has_rules() {
+        if file.inner().throttle.has_rules() {
             Box::pin(file.admit(&file.client.meter, 0)).await?;
         }
         file.begin_write().await?;
@@ -88,7 +88,7 @@ impl File {
             });
             let request = Request::new(kind, body);
             let sent_at = inner.rt().now();
-            match inner.rpc.call(inner.record_partition(self.inode.fid), &request).await {
+            match inner.rpc.call(inner.rpc.record_partition(self.inode.fid), &request).await {
                 Ok(reply) => {
                     // This may not be the latest state: the reply to a later truncate may have
                     // arrived first.

@@ -123,7 +123,7 @@ impl Inner {
                 self.locks.version.set(request.version);
                 Request::new(Kind::SetLocks, meta::encode(&request))
             };
-            match self.rpc.call_with(self.record_partition(inode.fid), build).await {
+            match self.rpc.call_with(self.rpc.record_partition(inode.fid), build).await {
                 Ok(reply) => break (meta::decode::<LockReply>(&reply.body)?, capability.session),
                 Err(error) if error.is(Code::NoSession) && !acquires => {
                     if !holds {

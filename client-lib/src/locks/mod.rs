@@ -194,7 +194,7 @@ impl File {
                 wait_ms: u32::try_from(wait.as_micros().div_ceil(1000)).unwrap_or(u32::MAX),
             });
             let request = Request { server_wait: wait, ..Request::new(Kind::TestLock, body) };
-            match inner.rpc.call(inner.record_partition(self.fid()), &request).await {
+            match inner.rpc.call(inner.rpc.record_partition(self.fid()), &request).await {
                 Err(error)
                     if inner.renew_capability(&error, &self.inode, capability.session).await => {}
                 reply => return Ok(meta::decode(&reply?.body)?),

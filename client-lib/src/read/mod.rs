@@ -223,7 +223,7 @@ impl Inner {
                 }
             }
             if let Some(gate) = self.rpc.payers().limited_gate(inode.fid).filter(|_| round == 0) {
-                Box::pin(self.admit_gaps(gate, &plans)).await;
+                Box::pin(self.throttle.admit_gaps(gate, &plans)).await;
             }
             if order == AccessPattern::Random {
                 self.prefetch_in_write_order(file, &plans);

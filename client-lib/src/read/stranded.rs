@@ -199,7 +199,7 @@ impl StrandedReader {
         let epoch = if file.cause() == Cause::Stranded {
             let query = FileStat { fid: file.fid().into(), ..FileStat::default() };
             let request = Request::new(Kind::FileStat, meta::encode(&query));
-            let reply = inner.rpc.call(inner.record_partition(file.fid()), &request).await?;
+            let reply = inner.rpc.call(inner.rpc.record_partition(file.fid()), &request).await?;
             let state: FileState = meta::decode(&reply.body)?;
             state.known.then_some(state.epoch)
         } else {

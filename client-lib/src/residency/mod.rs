@@ -97,7 +97,7 @@ async fn start(
             uid: Some(opened.credentials.uid),
             job: client.meter.job_id().to_owned(),
         });
-        let partition = inner.record_partition(inode.fid);
+        let partition = inner.rpc.record_partition(inode.fid);
         match inner.rpc.call(partition, &Request::new(Kind::FileOperation, body)).await {
             Ok(reply) => {
                 let state: OperationState = meta::decode(&reply.body)?;
@@ -200,7 +200,7 @@ impl File {
         let inner = &self.client.inner;
         let body = FileStat { fid: self.inode.fid.into(), counts: true, ..FileStat::default() };
         let request = Request::new(Kind::FileStat, meta::encode(&body));
-        let reply = inner.rpc.call(inner.record_partition(self.inode.fid), &request).await?;
+        let reply = inner.rpc.call(inner.rpc.record_partition(self.inode.fid), &request).await?;
         Ok(meta::decode(&reply.body)?)
     }
 }

@@ -75,7 +75,7 @@ impl Client {
         let body = meta::encode(&OperationStatus { op: op.0, wait_ms, cancel });
         let mut request = Request::new(Kind::OperationStatus, body);
         request.server_wait = wait;
-        let reply = self.inner.rpc.call(self.inner.record_partition(fid), &request).await?;
+        let reply = self.inner.rpc.call(self.inner.rpc.record_partition(fid), &request).await?;
         Ok(meta::decode(&reply.body)?)
     }
 }

@@ -109,7 +109,7 @@ impl Client {
     /// # Errors
     /// As [`Self::stranded_file`].
     pub async fn recoverable_file(&self, fid: Fid) -> Result<RecoverableFile> {
-        let partition = self.inner.record_partition(fid);
+        let partition = self.inner.rpc.record_partition(fid);
         let file =
             self.list_stranded(partition, None, Some(fid.into()), &[]).await?.take_files().pop();
         file.ok_or_else(|| Error::Protocol("the reply describes no file".to_owned()))
@@ -139,7 +139,7 @@ impl Client {
             let body = meta::encode(&StrandedDiscard { credentials, fid, is_retry, even_if_clean });
             Request { server_wait: SERVER_WAIT, ..Request::new(Kind::StrandedDiscard, body) }
         };
-        self.inner.rpc.call_with(self.inner.record_partition(fid), request).await.map(drop)
+        self.inner.rpc.call_with(self.inner.rpc.record_partition(fid), request).await.map(drop)
     }
 
     pub(crate) async fn list_stranded(

@@ -101,7 +101,8 @@ impl Client {
     ) -> Option<(File, Entry)> {
         let (inner, (base, path)) = (&self.inner, place.parts());
         let writes = matches!(flags & libc::O_ACCMODE, libc::O_WRONLY | libc::O_RDWR);
-        if flags & !LOCAL_FLAGS != 0 || !writes || mode & 0o7000 != 0 || inner.has_rules() {
+        if flags & !LOCAL_FLAGS != 0 || !writes || mode & 0o7000 != 0 || inner.throttle.has_rules()
+        {
             return None;
         }
         let resolver = Resolver::new(inner, &self.credentials).await;
@@ -137,7 +138,7 @@ impl Client {
         let pinned = state.remember(&self.credentials, &step, found.clone(), Vec::new());
         let id = state.add_use(inner, &step, found.handle.fid.into(), true);
         drop(state);
-        let home = inner.record_partition(found.handle.fid.into());
+        let home = inner.rpc.record_partition(found.handle.fid.into());
         let room = inner.options.inline_bytes_max.min(DEFERRED_BYTES_MAX)
             * usize::from(inner.accepts_inline(home));
         let handle = FileHandle {
@@ -257,7 +258,7 @@ impl LocalOpen {
         let mtime_ns = pinned.answer.entry.as_ref().map_or(0, |entry| entry.attributes.mtime_ns);
         // A new session needs a new id for the group.
         let op = || {
-            let pg = inner.session.next_pg_id(inner.record_partition(self.handle.fid()));
+            let pg = inner.session.next_pg_id(inner.rpc.record_partition(self.handle.fid()));
             let (bytes, crc) = (pinned.data.clone(), crc32c(&pinned.data));
             let data = FirstData { bytes, crc, mtime_ns, slot: pg.slot.0, sequence: pg.sequence };
             let create = OpCreate {

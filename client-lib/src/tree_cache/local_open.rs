@@ -346,7 +346,7 @@ impl Client {
         }
         let opened = Box::pin(self.open_locally(place, flags)).await?;
         self.meter.count(Call::Open);
-        if self.inner.has_rules() {
+        if self.inner.throttle.has_rules() {
             return Some(Box::pin(self.admit_local_open(place, opened)).await);
         }
         Some(opened)

@@ -309,7 +309,7 @@ impl Append<'_> {
         match outcome {
             // A pending mtime is older, and must not replace that of the append.
             AppendOutcome::Done
-                if home != inner.record_partition(inode.fid) || inode.mtime_ns.get() != 0 =>
+                if home != inner.rpc.record_partition(inode.fid) || inode.mtime_ns.get() != 0 =>
             {
                 inode.mtime_ns.set(mtime_ns.max(inode.mtime_ns.get()));
             }

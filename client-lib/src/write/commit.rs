@@ -65,7 +65,7 @@ impl Inner {
     ) -> CommitOutcome {
         let session = capability.session;
         let end = part.fragments.last().map_or(0, Fragment::end);
-        let is_record = part.partition == self.record_partition(inode.fid);
+        let is_record = part.partition == self.rpc.record_partition(inode.fid);
         let blocks = matches!(descriptor.body, PgBody::Blocks { .. });
         let mut in_flight = None;
         let mut maybe_applied = false;

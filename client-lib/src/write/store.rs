@@ -116,7 +116,7 @@ impl Inner {
         let share = self.share(group, deadline).await.map_err(failed)?;
         let mut parts = self.split_by_partition(inode, &share.fragments);
         let partitions = self.rpc.map().partition_count();
-        let record_at = self.record_partition(inode.fid);
+        let record_at = self.rpc.record_partition(inode.fid);
         // At the partition of the file record, the commit registers its own regions.
         for part in parts.iter().filter(|part| part.partition != record_at) {
             Box::pin(self.register_all(inode, &part.fragments)).await.map_err(failed)?;
@@ -535,7 +535,7 @@ impl Inner {
                 meta::encode(&meta::FileRegions { capability: (&capability).into(), run, regions });
             match self
                 .rpc
-                .call(self.record_partition(inode.fid), &Request::new(Kind::FileRegions, body))
+                .call(self.rpc.record_partition(inode.fid), &Request::new(Kind::FileRegions, body))
                 .await
             {
                 Ok(_) => break,
@@ -547,11 +547,6 @@ impl Inner {
         let known = runs.entry(run).or_default();
         *known = regions.max(*known);
         Ok(())
-    }
-
-    /// The partition that holds the file's record.
-    pub fn record_partition(&self, fid: bb_proto::Fid) -> PartitionId {
-        partition_of(fid, RegionIndex(0), self.rpc.map().partition_count())
     }
 }
 

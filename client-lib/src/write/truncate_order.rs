@@ -182,7 +182,7 @@ impl Inner {
             ..FileStat::default()
         };
         let request = Request::new(Kind::FileStat, meta::encode(&body));
-        let reply = self.rpc.call(self.record_partition(inode.fid), &request).await?;
+        let reply = self.rpc.call(self.rpc.record_partition(inode.fid), &request).await?;
         let state: FileState = meta::decode(&reply.body)?;
         group.order.applied.set(Some((after, known.max(TruncateEpoch(state.epoch)))));
         // The epoch also rises when the file record is recreated. The size is then `u64::MAX`.
