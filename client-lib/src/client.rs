@@ -16,7 +16,7 @@ use bb_transport::{Address, Caller};
 use crate::accounting::counters::Counters;
 use crate::accounting::throttle::Throttle;
 use crate::accounting::usage::Meter;
-use crate::buffers::Growth;
+use crate::buffers::Buffers;
 use crate::claims::Holders;
 use crate::connection::open_reclaim::reclaim_opens;
 use crate::connection::rpc::Rpc;
@@ -93,15 +93,6 @@ pub(crate) struct Inner {
     pub directories: OnceCell<DirectoryCache>,
     /// Number of namespace operations that have been sent.
     pub namespace_requests: Cell<u64>,
-    /// Bytes that may still be written before the cluster acknowledges some.
-    pub budget: Semaphore,
-    /// Limits the bytes of reads in flight. A read acquires its whole share before its first
-    /// request, so that reads do not wait for each other's buffers.
-    pub reading: Semaphore,
-    pub reading_bytes_max: u64,
-    /// Limits the bytes of readahead from the backing file system that are in flight.
-    pub read_through_budget: Semaphore,
-    pub growth: Growth,
     /// When a residency operation of this client last moved data or ended.
     pub operation_progressed_at: Cell<Instant>,
     pub primary_only: PrimaryOnly,
@@ -123,6 +114,7 @@ pub(crate) struct Inner {
     /// True once the warning about a reduced N for new groups has been logged.
     pub warned_reduced_geometry: Cell<bool>,
     pub throttle: Rc<Throttle>,
+    pub buffers: Rc<Buffers>,
 }
 
 impl Client {
@@ -157,6 +149,7 @@ impl Client {
         };
         let io = PgIo::new(rt, pool, rpc.payers().clone(), Rc::new(rpc.clone()), limits);
         let throttle = Rc::new(Throttle::new(&rpc, &session));
+        let buffers = Rc::new(Buffers::new(&rpc, &io, &options, share.max(4 << 20)));
         let inner = Inner {
             rpc,
             session,
@@ -174,11 +167,6 @@ impl Client {
             trees: CacheUser::new(),
             directories: OnceCell::new(),
             namespace_requests: Cell::new(0),
-            budget: Semaphore::new(options.write_back_bytes),
-            reading: Semaphore::new(share.max(4 << 20)),
-            reading_bytes_max: share.max(4 << 20),
-            read_through_budget: Semaphore::new(options.read_cache_bytes / 2),
-            growth: Growth::default(),
             operation_progressed_at: Cell::new(Instant::ZERO),
             primary_only: PrimaryOnly::default(),
             read_latency: BaseLatency::default(),
@@ -192,6 +180,7 @@ impl Client {
             background_closes: Cell::new(0),
             warned_reduced_geometry: Cell::new(false),
             throttle,
+            buffers,
             options: options.clone(),
         };
         let credentials = Rc::new(options.credentials.clone());
@@ -217,8 +206,8 @@ impl Client {
         let files: Vec<String> = nodes.values().map(|inode| inode.describe()).collect();
         format!(
             "{} of {} bytes for writes are free, {:?}, geometry {:?}; files: {}",
-            inner.budget.free(),
-            inner.write_buffer_bytes(),
+            inner.buffers.write_budget().free(),
+            inner.buffers.write_buffer_bytes(),
             inner.rpc.pool().stats(),
             inner.geometry(),
             files.join("; "),

@@ -189,7 +189,7 @@ impl Inner {
                 failure.borrow_mut().get_or_insert(error);
             }
         };
-        let parallel = index(self.reading_bytes_max) / SEGMENT_BYTES;
+        let parallel = index(self.buffers.read_bytes_max()) / SEGMENT_BYTES;
         stream::iter(with_memory).for_each_concurrent(parallel, &fetch).await;
         match failure.into_inner() {
             None => Ok(()),
@@ -213,7 +213,7 @@ impl Inner {
             return Ok(false);
         };
         let len = out.len();
-        let _permit = self.reading.acquire(len as u64).await;
+        let _permit = self.buffers.read_budget().acquire(len as u64).await;
         let capability = self.capability_of(&file.inode, &file.opened.capability.get());
         let capability = descriptor.capability(&capability);
         // SAFETY: the contract of `File::pread_in_place`, which has created the permission.

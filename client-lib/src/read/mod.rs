@@ -161,7 +161,8 @@ impl Inner {
         }
         let source = ExtentSource::Group { descriptor: group.clone(), pg_offset };
         let plan = ReadExtent { range: range.clone(), source };
-        let permit = self.reading.try_acquire(self.share_of(&plan, AccessPattern::Random))?;
+        let permit =
+            self.buffers.read_budget().try_acquire(self.share_of(&plan, AccessPattern::Random))?;
         Some((plan, permit))
     }
 
@@ -344,7 +345,7 @@ impl Inner {
         let mut parts = self.parts_of(plans, order);
         parts.extend(self.plan_read_through(&file.inode, range, plans, order));
         let get = |(plan, order): (ReadExtent, AccessPattern)| async move {
-            let permit = self.reading.acquire(self.share_of(&plan, order)).await;
+            let permit = self.buffers.read_budget().acquire(self.share_of(&plan, order)).await;
             let got = self.fetch_one(file, &plan, order, confirmed).await;
             (plan, order, permit, got)
         };
@@ -468,7 +469,7 @@ impl Inner {
             return unit;
         }
         let len = plan.range.end - plan.range.start;
-        (len + 2 * SEGMENT_BYTES as u64).min(self.reading_bytes_max)
+        (len + 2 * SEGMENT_BYTES as u64).min(self.buffers.read_bytes_max())
     }
 
     async fn fetch_one(

@@ -141,7 +141,8 @@ impl Inner {
             }
             // The backing file system may hang, so limit the memory tied up here (invariant 14, no
             // deadlock when full).
-            let Some(_permit) = self.read_through_budget.try_acquire(SEGMENT.max(key.len() as u64))
+            let Some(_permit) =
+                self.buffers.read_through_budget().try_acquire(SEGMENT.max(key.len() as u64))
             else {
                 return;
             };

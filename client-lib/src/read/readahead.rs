@@ -216,7 +216,7 @@ impl ReadAhead {
         if self.amplification.is_high() {
             return AHEAD_BYTES_USUAL;
         }
-        // See `Inner::read_through_budget`.
+        // See `Buffers::read_through_budget`.
         let parts = if self.gap_latency.is_some() { 2 } else { 1 };
         let configured = client.options.read_cache_bytes / parts;
         // The reader of a cached file is fast without any read-ahead.
@@ -226,9 +226,9 @@ impl ReadAhead {
                 // A window may fill two thirds of its file's share.
                 readers => self.pace.steady_bytes() / 2 * 3 * readers,
             };
-            client.need_extra_read_bytes((wanted + ROUND_BYTES).saturating_sub(configured));
+            client.buffers.need_extra_read_bytes((wanted + ROUND_BYTES).saturating_sub(configured));
         }
-        let memory = (configured + client.extra_read_bytes()).saturating_sub(ROUND_BYTES);
+        let memory = (configured + client.buffers.extra_read_bytes()).saturating_sub(ROUND_BYTES);
         self.pace.window_bytes().min(memory).max(AHEAD_BYTES_USUAL)
     }
 
@@ -295,7 +295,7 @@ impl ReadAhead {
 impl Inner {
     /// The present size of the read cache.
     fn read_cache_bytes(&self) -> u64 {
-        self.options.read_cache_bytes + self.extra_read_bytes()
+        self.options.read_cache_bytes + self.buffers.extra_read_bytes()
     }
 
     /// Classifies a read and starts readahead, unless the read `is_deep`. If readahead is disabled,

@@ -174,8 +174,8 @@ impl StrandedReader {
             if attempt > 1 { confirm_descriptor(inner, group.descriptor.pg).await? } else { None };
         let options = ReadOptions { stale_is_missing: confirmed.is_some() };
         let descriptor = confirmed.as_ref().unwrap_or(&group.descriptor);
-        let share = ((end - start + 2 * SEGMENT_BYTES) as u64).min(inner.reading_bytes_max);
-        let _permit = inner.reading.acquire(share).await;
+        let share = ((end - start + 2 * SEGMENT_BYTES) as u64).min(inner.buffers.read_bytes_max());
+        let _permit = inner.buffers.read_budget().acquire(share).await;
         let capability = group.capability(&Capability::from(&self.file.capability));
         let mut bytes = vec![0; end - start];
         let is_readable =

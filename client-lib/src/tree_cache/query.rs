@@ -81,7 +81,7 @@ impl<'a> Resolver<'a> {
         version: Version,
         holder: u64,
     ) -> Option<(Answer, Vec<u8>)> {
-        let Inner { rpc, session, reading, namespace_requests, .. } = self.client;
+        let Inner { rpc, session, buffers, namespace_requests, .. } = self.client;
         let query = Query {
             tree: step.tree,
             version,
@@ -99,7 +99,7 @@ impl<'a> Resolver<'a> {
         let mut request = Request::new(Kind::TreeQuery, meta::encode(&query));
         let _memory = if *topic == Topic::CONTENTS {
             request.sink_bytes = usize::try_from(CONTENTS_BYTES_MAX).ok()?;
-            Some(reading.acquire(CONTENTS_BYTES_MAX).await)
+            Some(buffers.read_budget().acquire(CONTENTS_BYTES_MAX).await)
         } else {
             None
         };

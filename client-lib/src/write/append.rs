@@ -157,9 +157,9 @@ impl Append<'_> {
                 return Ok(StoredPart { descriptor, payload: vec![bytes], capability, len });
             }
             let bytes = inner.options.write_back_bytes.min(len as u64);
-            let _permit = match inner.budget.try_acquire(bytes) {
+            let _permit = match inner.buffers.write_budget().try_acquire(bytes) {
                 Some(permit) => permit,
-                None => inner.sealing_until(inner.budget.acquire(bytes)).await,
+                None => inner.sealing_until(inner.buffers.write_budget().acquire(bytes)).await,
             };
             let sealed = self.encode(start, len).await?;
             let error = match Box::pin(inner.put_sealed(inode, &sealed, pg, self.deadline)).await {

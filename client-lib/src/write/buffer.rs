@@ -144,7 +144,8 @@ impl Inner {
         sealed < self.options.sealed_per_file_max
             && (sealed < SEALED_USUAL
                 || ((sealed * PG_DATA_BYTES_MAX) as u64) < self.write_pace.borrow().window_bytes())
-            && (sealed < SEALED_GUARANTEED || self.budget.free() > self.write_buffer_bytes() / 4)
+            && (sealed < SEALED_GUARANTEED
+                || self.buffers.write_budget().free() > self.buffers.write_buffer_bytes() / 4)
     }
 
     /// Waits until the file may have one more sealed group.
@@ -229,11 +230,12 @@ impl Inner {
     }
 
     async fn reserve(self: &Rc<Self>, bytes: usize) -> Permit {
-        let permit = match self.budget.try_acquire(bytes as u64) {
+        let permit = match self.buffers.write_budget().try_acquire(bytes as u64) {
             Some(permit) => permit,
-            None => self.sealing_until(self.budget.acquire(bytes as u64)).await,
+            None => self.sealing_until(self.buffers.write_budget().acquire(bytes as u64)).await,
         };
-        let used = self.write_buffer_bytes().saturating_sub(self.budget.free());
+        let used =
+            self.buffers.write_buffer_bytes().saturating_sub(self.buffers.write_budget().free());
         self.rpc.count(|counters| {
             counters.unacknowledged_bytes_max = counters.unacknowledged_bytes_max.max(used);
         });
@@ -322,7 +324,7 @@ impl Inner {
                 inner.write_pace.borrow_mut().record(used as u64, now, latency);
                 // One file leaves a quarter of the buffer to the others.
                 let window_bytes = inner.write_pace.borrow().window_bytes();
-                inner.need_write_buffer(window_bytes + window_bytes / 3);
+                inner.buffers.need_write_buffer(window_bytes + window_bytes / 3);
             }
         });
     }
