@@ -8,7 +8,7 @@ use std::time::Duration;
 use bb_erasure::Geometry;
 use bb_pgio::{Limits, PgIo, PgStats};
 use bb_proto::meta::Credentials;
-use bb_proto::{Code, Fid, NodeId, SessionId};
+use bb_proto::{Code, NodeId, SessionId};
 use bb_runtime::sync::{Notify, Semaphore};
 use bb_runtime::{BufPool, Instant, Rt};
 use bb_transport::{Address, Caller};
@@ -23,8 +23,8 @@ use crate::connection::rpc::Rpc;
 use crate::connection::session::{Session, SessionEnd};
 use crate::directory_cache::DirectoryCache;
 use crate::error::{Error, Result};
-use crate::file::evicted_inodes::EvictedInodes;
 use crate::file::inode::Inode;
+use crate::file::table::InodeTable;
 use crate::locks::Locks;
 use crate::namespace::ReplyDetail;
 use crate::namespace::name_hints::NameHints;
@@ -83,8 +83,6 @@ pub(crate) struct Inner {
     pub recovering: Semaphore,
     /// Nodes that have no space for inline groups, and when that information expires.
     pub full_nodes: RefCell<BTreeMap<NodeId, Instant>>,
-    pub inodes: RefCell<BTreeMap<Fid, Rc<Inode>>>,
-    pub evicted_inodes: EvictedInodes,
     pub name_hints: NameHints,
     pub locks: Locks,
     pub holders: Holders,
@@ -115,6 +113,7 @@ pub(crate) struct Inner {
     pub warned_reduced_geometry: Cell<bool>,
     pub throttle: Rc<Throttle>,
     pub buffers: Rc<Buffers>,
+    pub inodes: Rc<InodeTable>,
 }
 
 impl Client {
@@ -150,6 +149,7 @@ impl Client {
         let io = PgIo::new(rt, pool, rpc.payers().clone(), Rc::new(rpc.clone()), limits);
         let throttle = Rc::new(Throttle::new(&rpc, &session));
         let buffers = Rc::new(Buffers::new(&rpc, &io, &options, share.max(4 << 20)));
+        let inodes = Rc::new(InodeTable::new(rpc.payers()));
         let inner = Inner {
             rpc,
             session,
@@ -159,8 +159,6 @@ impl Client {
             is_scratch: Cell::new(false),
             recovering: Semaphore::new(1),
             full_nodes: RefCell::default(),
-            inodes: RefCell::default(),
-            evicted_inodes: EvictedInodes::default(),
             name_hints: NameHints::default(),
             locks: Locks::default(),
             holders: Holders::default(),
@@ -181,6 +179,7 @@ impl Client {
             warned_reduced_geometry: Cell::new(false),
             throttle,
             buffers,
+            inodes,
             options: options.clone(),
         };
         let credentials = Rc::new(options.credentials.clone());

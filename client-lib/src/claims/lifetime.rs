@@ -148,8 +148,7 @@ impl Inner {
     /// Releases the claims of all files whose data is committed, for a program that exits or calls
     /// exec. The next writer would otherwise wait until they can be broken.
     pub async fn release_claims(self: &Rc<Self>) {
-        let has_holder = |inode: &&Rc<Inode>| inode.holder.borrow().is_some();
-        let inodes: Vec<_> = self.inodes.borrow().values().filter(has_holder).cloned().collect();
+        let inodes = self.inodes.select(|inode| inode.holder.borrow().is_some());
         if inodes.is_empty() {
             return;
         }

@@ -4,11 +4,12 @@ pub(crate) mod allocate;
 pub(crate) mod close_to_open;
 pub(crate) mod consistency;
 pub(crate) mod copy;
-pub(crate) mod evicted_inodes;
+mod evicted_inodes;
 pub(crate) mod filled;
 pub(crate) mod holes;
 pub(crate) mod inode;
 pub(crate) mod ranges;
+pub(crate) mod table;
 mod truncate;
 
 use std::cell::{Cell, RefCell};
@@ -121,9 +122,9 @@ impl Client {
         // resent, and applied after the truncate. The path is not resolved yet, so note all dirty
         // files.
         let dirty_before =
-            if flags & libc::O_TRUNC == 0 { Vec::new() } else { self.inner.dirty_files() };
+            if flags & libc::O_TRUNC == 0 { Vec::new() } else { self.inner.inodes.dirty_files() };
         let sent_at = self.inner.rt().now();
-        let in_flight = self.inner.evicted_inodes.begin_request();
+        let in_flight = self.inner.inodes.begin_request();
         let reply = request().await?;
         let attributes = reply
             .attributes
@@ -147,7 +148,7 @@ impl Client {
             sent_at < inode.size_updated_at.get() && handle.size != inode.size_acknowledged.get()
         });
         let is_new = !self.inner.inodes.borrow().contains_key(&fid);
-        let inode = self.inner.inodes.borrow_mut().entry(fid).or_insert_with(make).clone();
+        let inode = self.inner.inodes.get_or_insert(fid, make);
         inode.path_rule.set((bb_proto::qos::Stamp(reply.rules), reply.path_rule));
         let was_dirty = inode.is_dirty() || dirty_before.contains(&fid);
         let wants_claims = self.inner.holders.is_enabled.get() && flags & O_CLOSE_TO_OPEN == 0;
@@ -756,7 +757,7 @@ async fn end_open(inner: Rc<Inner>, inode: Rc<Inode>, opened: Rc<InodeOpen>) -> 
     opened.closing.set(true);
     if opened.flags & libc::O_ACCMODE == libc::O_RDONLY || opened.leaves_writes_to_another(&inode) {
         inode.opens.borrow_mut().retain(|other| !Rc::ptr_eq(other, &opened));
-        inner.evict_if_unused(&inode);
+        inner.inodes.evict_if_unused(&inode);
         let holder = inner.end_unused_reader(&inode);
         close_in_background(inner, &inode, &opened, holder).await;
         return Ok(());
@@ -782,7 +783,7 @@ async fn close_writer(
     if matches!(flushed, Ok(true)) {
         inode.name_is_durable.set(true);
         inode.opens.borrow_mut().retain(|other| !Rc::ptr_eq(other, opened));
-        inner.evict_if_unused(inode);
+        inner.inodes.evict_if_unused(inode);
         return Ok(());
     }
     let raise = match (&flushed, inode.committed_end.get()) {
@@ -815,7 +816,7 @@ async fn close_writer(
         }
     };
     inode.opens.borrow_mut().retain(|other| !Rc::ptr_eq(other, opened));
-    inner.evict_if_unused(inode);
+    inner.inodes.evict_if_unused(inode);
     if sent.is_err() {
         // The close failed, but the server should still release the open.
         close_in_background(inner.clone(), inode, opened, 0).await;
@@ -886,29 +887,6 @@ fn checked(offset: u64, len: usize) -> Result<Range<u64>> {
 }
 
 impl Inner {
-    /// Files with bytes that the cluster has not acknowledged.
-    fn dirty_files(&self) -> Vec<bb_proto::Fid> {
-        let inodes = self.inodes.borrow();
-        inodes.values().filter(|inode| inode.is_dirty()).map(|inode| inode.fid).collect()
-    }
-
-    /// Evicts the inode if the file is no longer open. An inode with in-doubt commits stays,
-    /// because later commits must wait for them. Its error is cleared, because it has been
-    /// reported.
-    pub fn evict_if_unused(&self, inode: &Rc<Inode>) {
-        if !inode.opens.borrow().is_empty() {
-            return;
-        }
-        *inode.error.borrow_mut() = None;
-        let mut inodes = self.inodes.borrow_mut();
-        let is_this = inodes.get(&inode.fid).is_some_and(|other| Rc::ptr_eq(other, inode));
-        if is_this && inode.groups.borrow().is_empty() {
-            inodes.remove(&inode.fid);
-            self.rpc.payers().forget(inode.fid);
-            self.evicted_inodes.record(inode.fid);
-        }
-    }
-
     /// Queries the size and truncate epoch. Retries if a different reply arrived meanwhile, because
     /// either one may be the older.
     pub async fn query_size(self: &Rc<Self>, inode: &Rc<Inode>) -> Result<FileState> {

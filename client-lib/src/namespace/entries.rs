@@ -68,7 +68,7 @@ impl Client {
         request: impl Future<Output = Result<(T, Vec<FoundEntry>)>>,
     ) -> Result<(T, Vec<FoundEntry>)> {
         let sent_at = self.inner.rt().now();
-        let in_flight = self.inner.evicted_inodes.begin_request();
+        let in_flight = self.inner.inodes.begin_request();
         let (rest, mut found) = request.await?;
         found.retain(|entry| !in_flight.was_evicted(entry.handle.fid.into()));
         for FoundEntry { attributes, handle, .. } in &mut found {

@@ -152,7 +152,7 @@ impl Client {
     async fn stat_op(&self, op: OpPath) -> Result<Attributes> {
         let (sent_at, fid, mut attributes) = loop {
             let sent_at = self.inner.rt().now();
-            let in_flight = self.inner.evicted_inodes.begin_request();
+            let in_flight = self.inner.inodes.begin_request();
             let reply = self.namespace_op(NamespaceOp::Stat(op.clone())).await?;
             let attributes = reply.attributes.ok_or_else(|| missing("attributes"))?;
             let fid = reply.file.map(|handle| Capability::from(&handle.capability).fid);

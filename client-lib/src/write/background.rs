@@ -151,12 +151,6 @@ impl Inner {
         }
     }
 
-    fn written_files(&self) -> Vec<Rc<Inode>> {
-        let is_written =
-            |inode: &&Rc<Inode>| inode.has_unsent_writes() && !inode.opens.borrow().is_empty();
-        self.inodes.borrow().values().filter(is_written).cloned().collect()
-    }
-
     /// Seals the buffered writes of these files, and commits them.
     async fn cut(self: &Rc<Self>, files: &[Rc<Inode>]) {
         let mut parts: Vec<Part> = files.iter().map(Part::of).collect();
@@ -278,7 +272,9 @@ async fn make_cuts(client: Weak<Inner>, rt: Rt) {
         if !is_due && !is_new_pause {
             continue;
         }
-        let files = inner.written_files();
+        let files = inner
+            .inodes
+            .select(|inode| inode.has_unsent_writes() && !inode.opens.borrow().is_empty());
         // The next fsync or close reports an error.
         if files.iter().all(|inode| inode.check().is_err()) {
             return inner.cuts.has_task.set(false);

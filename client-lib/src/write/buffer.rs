@@ -258,12 +258,10 @@ impl Inner {
 
     /// Seals the open group of each file that may have another sealed one, the fullest first.
     fn seal_all(self: &Rc<Self>) {
-        let used = |inode: &Rc<Inode>| {
-            inode.open_group.borrow().as_ref().map_or(0, |open| open.packer.used())
-        };
-        let may = |inode: &&Rc<Inode>| used(inode) > 0 && self.has_slot(inode);
-        let mut inodes: Vec<_> = self.inodes.borrow().values().filter(may).cloned().collect();
-        inodes.sort_by_key(used);
+        let used =
+            |inode: &Inode| inode.open_group.borrow().as_ref().map_or(0, |open| open.packer.used());
+        let mut inodes = self.inodes.select(|inode| used(inode) > 0 && self.has_slot(inode));
+        inodes.sort_by_key(|inode| used(inode));
         inodes.iter().rev().for_each(|inode| self.seal(inode));
     }
 

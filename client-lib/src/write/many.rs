@@ -16,10 +16,6 @@ use crate::namespace::place::Place;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Client {
-    fn inodes(&self, is_wanted: impl Fn(&Inode) -> bool) -> Vec<Rc<Inode>> {
-        self.inner.inodes.borrow().values().filter(|inode| is_wanted(inode)).cloned().collect()
-    }
-
     /// Sends this client's buffered writes to the file at `place`. For a directory, sends those to
     /// all files. Call this before [`Self::rename_at`] or [`Self::link`], so that the new name shows
     /// the data to other clients.
@@ -27,7 +23,7 @@ impl Client {
     /// # Errors
     /// [`Error`], including those of the file's earlier writes. A missing file is no error.
     pub async fn write_back_at(&self, place: Place<'_>) -> Result<()> {
-        let unsaved = self.inodes(Inode::is_unsaved);
+        let unsaved = self.inner.inodes.select(Inode::is_unsaved);
         if unsaved.is_empty() {
             return Ok(());
         }
@@ -41,7 +37,7 @@ impl Client {
             self.write_back_all(self.inner.options.command_timeout, || ()).await;
             return Ok(());
         };
-        match self.inodes(|inode| inode.fid == entry.handle.fid()).pop() {
+        match self.inner.inodes.select(|inode| inode.fid == entry.handle.fid()).pop() {
             Some(inode) => self.inner.write_back(&inode, false).await,
             None => Ok(()),
         }
@@ -56,7 +52,7 @@ impl Client {
         note_progress: impl Fn(),
     ) -> Vec<(Fid, Error)> {
         let created = self.inner.rt().timeout(patience, self.inner.register_local_writers()).await;
-        let (rt, mut left) = (self.inner.rt(), self.inodes(Inode::is_unsaved));
+        let (rt, mut left) = (self.inner.rt(), self.inner.inodes.select(Inode::is_unsaved));
         let start = |inode: &Rc<Inode>| {
             let (inner, inode) = (self.inner.clone(), inode.clone());
             async move { (inode.fid, Box::pin(inner.write_back(&inode, false)).await) }

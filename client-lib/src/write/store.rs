@@ -103,7 +103,7 @@ impl Inner {
         inode.group_resolved(group);
         inode.progress.notify_all();
         self.sealable.notify_all();
-        self.evict_if_unused(inode);
+        self.inodes.evict_if_unused(inode);
     }
 
     async fn store_share(
