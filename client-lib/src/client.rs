@@ -1,6 +1,6 @@
 //! The client: the state that all its files share.
 
-use std::cell::{Cell, OnceCell, RefCell};
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
@@ -21,7 +21,6 @@ use crate::claims::Holders;
 use crate::connection::open_reclaim::reclaim_opens;
 use crate::connection::rpc::Rpc;
 use crate::connection::session::{Session, SessionEnd};
-use crate::directory_cache::DirectoryCache;
 use crate::error::{Error, Result};
 use crate::file::inode::Inode;
 use crate::file::table::InodeTable;
@@ -29,6 +28,7 @@ use crate::locks::Locks;
 use crate::namespace::ReplyDetail;
 use crate::namespace::name_hints::NameHints;
 use crate::namespace::reopen::Opens;
+use crate::namespace::sender::NamespaceSender;
 use crate::options::ClientOptions;
 use crate::pace::{BaseLatency, Pace};
 use crate::read::cache::PgCache;
@@ -87,10 +87,6 @@ pub(crate) struct Inner {
     pub locks: Locks,
     pub holders: Holders,
     pub trees: CacheUser,
-    /// Only a mount has one.
-    pub directories: OnceCell<DirectoryCache>,
-    /// Number of namespace operations that have been sent.
-    pub namespace_requests: Cell<u64>,
     /// When a residency operation of this client last moved data or ended.
     pub operation_progressed_at: Cell<Instant>,
     pub primary_only: PrimaryOnly,
@@ -114,6 +110,7 @@ pub(crate) struct Inner {
     pub throttle: Rc<Throttle>,
     pub buffers: Rc<Buffers>,
     pub inodes: Rc<InodeTable>,
+    pub namespace: Rc<NamespaceSender>,
 }
 
 impl Client {
@@ -150,6 +147,7 @@ impl Client {
         let throttle = Rc::new(Throttle::new(&rpc, &session));
         let buffers = Rc::new(Buffers::new(&rpc, &io, &options, share.max(4 << 20)));
         let inodes = Rc::new(InodeTable::new(rpc.payers()));
+        let namespace = Rc::new(NamespaceSender::new(&rpc, &session));
         let inner = Inner {
             rpc,
             session,
@@ -163,8 +161,6 @@ impl Client {
             locks: Locks::default(),
             holders: Holders::default(),
             trees: CacheUser::new(),
-            directories: OnceCell::new(),
-            namespace_requests: Cell::new(0),
             operation_progressed_at: Cell::new(Instant::ZERO),
             primary_only: PrimaryOnly::default(),
             read_latency: BaseLatency::default(),
@@ -180,6 +176,7 @@ impl Client {
             throttle,
             buffers,
             inodes,
+            namespace,
             options: options.clone(),
         };
         let credentials = Rc::new(options.credentials.clone());
@@ -236,7 +233,7 @@ impl Client {
 
     /// Number of namespace operations so far, such as lookups, listings and opens.
     pub fn namespace_requests(&self) -> u64 {
-        self.inner.namespace_requests.get()
+        self.inner.namespace.requests()
     }
 
     /// The cluster map.

@@ -57,8 +57,6 @@ const BEYOND_THE_END: Range<u64> = u64::MAX - 1..u64::MAX;
 /// The state that all holders of a client share.
 #[derive(Default)]
 pub(crate) struct Holders {
-    /// True if new opens are coherent.
-    pub is_enabled: Cell<bool>,
     sequence: Cell<u64>,
     witness: Cell<Witness>,
     /// Each watch that waits at a server has a clone.
@@ -94,7 +92,7 @@ impl Client {
     /// through such an open sees every write that has returned through another, on any client. The
     /// later of two writes wins, and the size counts both.
     pub fn set_coherent(&self, is_coherent: bool) {
-        self.inner.holders.is_enabled.set(is_coherent);
+        self.inner.namespace.set_asks_for_claims(is_coherent);
     }
 
     /// Like [`File::await_size`], for any coherent open that this client has of a file.

@@ -63,7 +63,7 @@ impl Client {
     #[doc(hidden)]
     pub fn set_directory_cache(&self, cache: DirectoryCache) {
         cache.lock().choose_holder(self.inner.rt().random_u64());
-        self.inner.directories.get_or_init(|| cache);
+        self.inner.namespace.directories().get_or_init(|| cache);
     }
 
     /// Like [`Self::lookup`] of one name. If the directory `known` is busy and still has that name,
@@ -74,7 +74,9 @@ impl Client {
     #[doc(hidden)]
     pub async fn lookup_with_lease(&self, place: Place<'_>, known: Fid) -> Result<Entry> {
         let inner = &self.inner;
-        let Some(cache) = inner.directories.get() else { return self.lookup(place).await };
+        let Some(cache) = inner.namespace.directories().get() else {
+            return self.lookup(place).await;
+        };
         let (base, path) = place.parts();
         let ticket = Name::of(base, path)
             .and_then(|name| cache.lock().begin_lease(name, known, inner.rt().now()));

@@ -151,7 +151,7 @@ impl Client {
         let inode = self.inner.inodes.get_or_insert(fid, make);
         inode.path_rule.set((bb_proto::qos::Stamp(reply.rules), reply.path_rule));
         let was_dirty = inode.is_dirty() || dirty_before.contains(&fid);
-        let wants_claims = self.inner.holders.is_enabled.get() && flags & O_CLOSE_TO_OPEN == 0;
+        let wants_claims = self.inner.namespace.asks_for_claims() && flags & O_CLOSE_TO_OPEN == 0;
         let is_coherent = match flags & libc::O_ACCMODE {
             libc::O_RDONLY => wants_claims,
             _ => bb_proto::Capability::from(&handle.capability).rights.allows(Rights::CLAIM),

@@ -10,23 +10,21 @@ mod parents;
 pub(crate) mod place;
 pub(crate) mod removed;
 pub(crate) mod reopen;
+pub(crate) mod sender;
 pub(crate) mod temporary;
 
 use std::rc::Rc;
 
 use bb_proto::activity::Timed;
 use bb_proto::meta::{
-    self, Attributes, DirEntry, Namespace, NamespaceOp, NamespaceReply, OpChown, OpMode, OpPath,
-    OpReaddir, OpRename, OpTimes, Space,
+    self, Attributes, DirEntry, NamespaceOp, NamespaceReply, OpChown, OpMode, OpPath, OpReaddir,
+    OpRename, OpTimes, Space,
 };
-use bb_proto::qos::Stamp;
-use bb_proto::{Capability, Fid, Kind};
+use bb_proto::{Capability, Fid};
 
 use self::place::Place;
 use crate::client::{Client, Inner};
-use crate::connection::rpc::Request;
 use crate::error::{Error, Result};
-use crate::file::consistency::O_CLOSE_TO_OPEN;
 use crate::file::inode::Inode;
 
 /// The longest path that open(2) accepts. It always fits in a frame body.
@@ -47,15 +45,6 @@ pub(crate) enum ReplyDetail {
 impl ReplyDetail {
     pub const fn has_xattr_names(self) -> bool {
         !matches!(self, Self::Attributes | Self::Entry)
-    }
-}
-
-/// True for an open with [`O_CLOSE_TO_OPEN`].
-fn is_close_to_open(op: &NamespaceOp) -> bool {
-    match op {
-        NamespaceOp::Open(open) => open.flags & O_CLOSE_TO_OPEN != 0,
-        NamespaceOp::At(at) => at.op.as_ref().is_some_and(is_close_to_open),
-        _ => false,
     }
 }
 
@@ -334,59 +323,10 @@ impl Inner {
     ) -> Result<NamespaceReply> {
         loop {
             let session = self.session.id();
-            match self.namespace_op_once(credentials, op(), detail, tracking).await {
+            match self.namespace.send_once(credentials, op(), detail, tracking).await {
                 Err(error) if self.recover_session(&error, session).await => {}
                 result => return result,
             }
         }
-    }
-
-    /// Sends a namespace operation in the current session, without session recovery.
-    async fn namespace_op_once(
-        self: &Rc<Self>,
-        credentials: &meta::Credentials,
-        op: NamespaceOp,
-        detail: ReplyDetail,
-        Tracking { holder, follows, lease }: Tracking,
-    ) -> Result<NamespaceReply> {
-        self.namespace_requests.set(self.namespace_requests.get() + 1);
-        let number = self.session.next_sequence();
-        let claims = self.holders.is_enabled.get() && !is_close_to_open(&op);
-        let mut request = Namespace {
-            session: number.id.0,
-            sequence: number.sequence,
-            acknowledged: self.session.acknowledged(),
-            credentials: self.session.identity.credentials(credentials),
-            owner: None,
-            sent_tick: self.rpc.tick().0,
-            is_retry: false,
-            defers_write: true,
-            with_entry: detail != ReplyDetail::Attributes,
-            with_xattr_names: detail.has_xattr_names(),
-            opens_ahead: detail == ReplyDetail::EntryAndOpen,
-            with_directory: detail == ReplyDetail::Directory,
-            keeps_ctime: true,
-            knows_write_back: true,
-            claims,
-            claims_reads: claims,
-            holder,
-            follows,
-            directory_holder: lease.map_or(0, |(holder, _)| holder),
-            leases: lease.map(|(_, directory)| Box::new(directory.into())),
-            op: Some(self.session.identity.request(op)),
-        };
-        let change = self.directories.get().and_then(|cache| cache.begin(&mut request));
-        let build = |is_retry| {
-            request.is_retry = is_retry;
-            Request::new(Kind::Namespace, meta::encode(&request))
-        };
-        let reply = self.rpc.call_with(self.session.partition(), build).await;
-        let reply: Result<NamespaceReply> = reply.and_then(|reply| Ok(meta::decode(&reply.body)?));
-        if let Some(change) = change {
-            change.finish(&reply);
-        }
-        let reply = reply?;
-        self.rpc.payers().note_stamp(Stamp(reply.rules), self.rt().cached_now());
-        Ok(self.session.identity.reply(reply))
     }
 }

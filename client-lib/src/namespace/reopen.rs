@@ -116,7 +116,7 @@ impl Inner {
         let op = place.wrap(None, NamespaceOp::Open(open));
         let detail = ReplyDetail::Attributes;
         let reply =
-            self.namespace_op_once(&opened.credentials, op, detail, Tracking::default()).await?;
+            self.namespace.send_once(&opened.credentials, op, detail, Tracking::default()).await?;
         match reply.file {
             Some(handle) if Capability::from(&handle.capability).fid == inode.fid => Ok(*handle),
             _ => Err(Error::errno_of(

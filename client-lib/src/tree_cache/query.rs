@@ -81,7 +81,7 @@ impl<'a> Resolver<'a> {
         version: Version,
         holder: u64,
     ) -> Option<(Answer, Vec<u8>)> {
-        let Inner { rpc, session, buffers, namespace_requests, .. } = self.client;
+        let Inner { rpc, session, buffers, namespace, .. } = self.client;
         let query = Query {
             tree: step.tree,
             version,
@@ -103,7 +103,7 @@ impl<'a> Resolver<'a> {
         } else {
             None
         };
-        namespace_requests.set(namespace_requests.get() + 1);
+        namespace.count_request();
         let partitions = rpc.map().partition_count();
         let partition = partition_of_name(step.directory_fid(), &step.name, partitions);
         let reply = match rpc.call_once(partition, request).await {
