@@ -33,7 +33,7 @@ use crate::options::ClientOptions;
 use crate::pace::{BaseLatency, Pace};
 use crate::read::cache::PgCache;
 use crate::read::cache_share::Readers;
-use crate::read::read_through::PrimaryOnly;
+use crate::read::read_through::BackingReader;
 use crate::read::readahead::ReadAhead;
 use crate::tree_cache::CacheUser;
 
@@ -89,7 +89,6 @@ pub(crate) struct Inner {
     pub trees: CacheUser,
     /// When a residency operation of this client last moved data or ended.
     pub operation_progressed_at: Cell<Instant>,
-    pub primary_only: PrimaryOnly,
     /// The time to fetch a segment.
     pub read_latency: BaseLatency,
     /// The time to store and commit a large group, and the rate of such groups.
@@ -111,6 +110,7 @@ pub(crate) struct Inner {
     pub buffers: Rc<Buffers>,
     pub inodes: Rc<InodeTable>,
     pub namespace: Rc<NamespaceSender>,
+    pub backing: BackingReader,
 }
 
 impl Client {
@@ -148,6 +148,7 @@ impl Client {
         let buffers = Rc::new(Buffers::new(&rpc, &io, &options, share.max(4 << 20)));
         let inodes = Rc::new(InodeTable::new(rpc.payers()));
         let namespace = Rc::new(NamespaceSender::new(&rpc, &session));
+        let backing = BackingReader::new(&rpc, &options, &buffers);
         let inner = Inner {
             rpc,
             session,
@@ -162,7 +163,6 @@ impl Client {
             holders: Holders::default(),
             trees: CacheUser::new(),
             operation_progressed_at: Cell::new(Instant::ZERO),
-            primary_only: PrimaryOnly::default(),
             read_latency: BaseLatency::default(),
             write_latency: BaseLatency::default(),
             filled_bytes: std::sync::Arc::default(),
@@ -177,6 +177,7 @@ impl Client {
             buffers,
             inodes,
             namespace,
+            backing,
             options: options.clone(),
         };
         let credentials = Rc::new(options.credentials.clone());

@@ -84,7 +84,7 @@ impl Inner {
         while at < range.end {
             let region_end = (at | ((1 << file.inode.region_log2) - 1)).saturating_add(1);
             let part = at..range.end.min(region_end).min(at + u64::from(PAYLOAD_BYTES_MAX));
-            let read = self.read_backing(&file.inode, &capability, &part, true).await;
+            let read = self.backing.read_backing(&file.inode, &capability, &part, true).await;
             bytes.extend_from_slice(&read.ok()?);
             at = part.end;
         }

@@ -343,7 +343,7 @@ impl Inner {
         confirmed: &[PgDescriptor],
     ) -> std::result::Result<(), FetchError> {
         let mut parts = self.parts_of(plans, order);
-        parts.extend(self.plan_read_through(&file.inode, range, plans, order));
+        parts.extend(self.backing.plan_read_through(&file.inode, range, plans, order));
         let get = |(plan, order): (ReadExtent, AccessPattern)| async move {
             let permit = self.buffers.read_budget().acquire(self.share_of(&plan, order)).await;
             let got = self.fetch_one(file, &plan, order, confirmed).await;
@@ -484,7 +484,8 @@ impl Inner {
             ExtentSource::Zeros => Ok(Fetched::Zeros),
             ExtentSource::Backing(page) => {
                 let capability = self.capability_of(&file.inode, &file.opened.capability.get());
-                let got = self.fetch_through(&file.inode, &capability, page, &plan.range, order);
+                let got =
+                    self.backing.fetch_through(&file.inode, &capability, page, &plan.range, order);
                 got.await.map(Fetched::Gaps).map_err(|error| {
                     if error.is(Code::NoSession) || error.is(Code::StaleFile) {
                         FetchError::Session(capability.session, error)

@@ -26,10 +26,11 @@ use super::map_cache::MapPage;
 use super::readahead::{AHEAD_PARALLEL, AccessPattern};
 use super::{ExtentSource, ReadExtent, index};
 use crate::accounting::payers::data_headroom;
-use crate::client::Inner;
-use crate::connection::rpc::Request;
+use crate::buffers::Buffers;
+use crate::connection::rpc::{Request, Rpc};
 use crate::error::{Error, Result};
 use crate::file::inode::Inode;
+use crate::options::ClientOptions;
 use crate::waiting::Cause;
 
 /// Gaps at most this far apart are read with one request. A request costs about as much as reading
@@ -50,7 +51,7 @@ pub(crate) const fn is_large(read: &Range<u64>) -> bool {
 
 /// The files whose unstaged data is requested only from their regions' primaries, and until when.
 #[derive(Default)]
-pub(crate) struct PrimaryOnly(RefCell<BTreeMap<Fid, Instant>>);
+struct PrimaryOnly(RefCell<BTreeMap<Fid, Instant>>);
 
 impl PrimaryOnly {
     fn contains(&self, fid: Fid, now: Instant) -> bool {
@@ -64,7 +65,24 @@ impl PrimaryOnly {
     }
 }
 
-impl Inner {
+/// Reads the gaps of files through the servers, and caches them.
+pub(crate) struct BackingReader {
+    rpc: Rpc,
+    options: Rc<ClientOptions>,
+    buffers: Rc<Buffers>,
+    primary_only: PrimaryOnly,
+}
+
+impl BackingReader {
+    pub fn new(rpc: &Rpc, options: &Rc<ClientOptions>, buffers: &Rc<Buffers>) -> Self {
+        Self {
+            rpc: rpc.clone(),
+            options: options.clone(),
+            buffers: buffers.clone(),
+            primary_only: PrimaryOnly::default(),
+        }
+    }
+
     /// The requests that fill the gaps of a read, each with its access pattern.
     pub fn plan_read_through(
         &self,
@@ -77,8 +95,9 @@ impl Inner {
         join_gaps(plans, |page, gap| {
             // A caller that reads once, or writes between reads, gains nothing from extra data.
             let is_first = page.number.get().is_none();
-            let is_cached =
-                |order| self.cache.contains(self.key_of(page, &cache_range(inode, gap, order)));
+            let is_cached = |order| {
+                self.rpc.cache().contains(self.key_of(page, &cache_range(inode, gap, order)))
+            };
             match order {
                 _ if is_cached(AccessPattern::Sequential) => AccessPattern::Sequential,
                 _ if is_cached(AccessPattern::Bulk) => AccessPattern::Bulk,
@@ -105,7 +124,7 @@ impl Inner {
             match self.read_through_cached(inode, capability, key, &cached).await {
                 Ok(bytes) => {
                     let wanted = index(range.start - cached.start)..index(range.end - cached.start);
-                    self.cache.consume(key, wanted.len());
+                    self.rpc.cache().consume(key, wanted.len());
                     return Ok(bytes.slice(wanted));
                 }
                 // The unreadable bytes may be outside the wanted range.
@@ -136,7 +155,7 @@ impl Inner {
         let segments_each = wanted.first().map_or(1, |(key, _)| key.len().div_ceil(SEGMENT_BYTES));
         wanted.truncate(self.segments_allowed(inode) / segments_each / 2);
         let fetch = |(key, range): (CacheKey, Range<u64>)| async move {
-            if range.end <= reached() || self.cache.contains(key) {
+            if range.end <= reached() || self.rpc.cache().contains(key) {
                 return;
             }
             // The backing file system may hang, so limit the memory tied up here (invariant 14, no
@@ -163,7 +182,7 @@ impl Inner {
     }
 
     fn key_of(&self, page: &MapPage, range: &Range<u64>) -> CacheKey {
-        CacheKey::backing(*page.number.get_or_init(|| self.cache.next_page()), range)
+        CacheKey::backing(*page.number.get_or_init(|| self.rpc.cache().next_page()), range)
     }
 
     /// Returns a range through the cache: a hit, a fetch in flight, or a new fetch.
@@ -174,7 +193,7 @@ impl Inner {
         key: CacheKey,
         range: &Range<u64>,
     ) -> Result<Buf> {
-        let fetching = match self.cache.get_or_claim(key).await {
+        let fetching = match self.rpc.cache().get_or_claim(key).await {
             Ok(slices) => return Ok(slices[0].bytes.clone()),
             Err(fetching) => fetching,
         };
@@ -197,7 +216,7 @@ impl Inner {
             || u64::from(read.len) < SEGMENT
             || read.only_if_synced
             || capability.rights.allows(Rights::PROMOTE)
-            || self.primary_only.contains(inode.fid, self.rt().cached_now())
+            || self.primary_only.contains(inode.fid, self.rpc.rt().cached_now())
         {
             return None;
         }
@@ -221,7 +240,7 @@ impl Inner {
         let reply = self.rpc.call_once(partition, request).await;
         if let Err(error) = &reply {
             tracing::debug!(fid = %inode.fid, %error, "reading through the region's primary");
-            self.primary_only.insert(inode.fid, self.rt().now());
+            self.primary_only.insert(inode.fid, self.rpc.rt().now());
         }
         reply.ok()
     }

@@ -474,7 +474,7 @@ impl Inner {
                 };
                 let reached = || ahead.borrow().last.end;
                 let of_gaps =
-                    inner.read_through_ahead(&inode, &capability, &plans, order, &reached);
+                    inner.backing.read_through_ahead(&inode, &capability, &plans, order, &reached);
                 join(of_groups, of_gaps).await;
                 let took = inner.rt().cached_now().since(now);
                 let mean = &mut ahead.borrow_mut().gap_latency;
