@@ -1,15 +1,10 @@
 //! The client: the state that all its files share.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::time::Duration;
 
-use bb_erasure::Geometry;
 use bb_pgio::{Limits, PgIo, PgStats};
 use bb_proto::meta::Credentials;
-use bb_proto::{Code, NodeId, SessionId};
-use bb_runtime::sync::{Notify, Semaphore};
 use bb_runtime::{BufPool, Instant, Rt};
 use bb_transport::{Address, Caller};
 
@@ -18,29 +13,25 @@ use crate::accounting::throttle::Throttle;
 use crate::accounting::usage::Meter;
 use crate::buffers::Buffers;
 use crate::claims::Holders;
-use crate::connection::open_reclaim::reclaim_opens;
 use crate::connection::rpc::Rpc;
-use crate::connection::session::{Session, SessionEnd};
+use crate::connection::session::Session;
 use crate::error::{Error, Result};
 use crate::file::inode::Inode;
 use crate::file::table::InodeTable;
 use crate::locks::Locks;
 use crate::namespace::ReplyDetail;
 use crate::namespace::name_hints::NameHints;
-use crate::namespace::reopen::Opens;
 use crate::namespace::sender::NamespaceSender;
+use crate::open_files::{OpenFiles, reclaim_opens};
 use crate::options::ClientOptions;
-use crate::pace::{BaseLatency, Pace};
+use crate::pace::BaseLatency;
 use crate::read::cache::PgCache;
 use crate::read::cache_share::Readers;
 use crate::read::read_through::BackingReader;
 use crate::read::readahead::ReadAhead;
 use crate::tree_cache::CacheUser;
-
-/// Maximum number of sessions to try while reopening files after a session was lost.
-const RECOVERY_ATTEMPTS: u32 = 4;
-/// For this long after a reopen, a `StaleFile` reply may belong to a request that preceded it.
-const REOPEN_GRACE: Duration = Duration::from_secs(1);
+use crate::write::Writer;
+use crate::write::store::GroupStore;
 
 /// A client of a cluster. Cheap to clone: clones share the session, open files and memory.
 ///
@@ -74,43 +65,28 @@ pub(crate) struct Inner {
     pub session: Rc<Session>,
     pub io: PgIo,
     pub options: Rc<ClientOptions>,
-    /// How long a write waits for space, if that is less than the command timeout.
-    pub space_timeout: Cell<Option<Duration>>,
     /// True for an instance whose backing file system holds only names.
     pub is_scratch: Cell<bool>,
     /// True if new opens are strict.
     pub is_strict: Cell<bool>,
-    pub recovering: Semaphore,
-    /// Nodes that have no space for inline groups, and when that information expires.
-    pub full_nodes: RefCell<BTreeMap<NodeId, Instant>>,
     pub name_hints: NameHints,
     pub locks: Locks,
-    pub holders: Holders,
     pub trees: CacheUser,
     /// When a residency operation of this client last moved data or ended.
     pub operation_progressed_at: Cell<Instant>,
     /// The time to fetch a segment.
     pub read_latency: BaseLatency,
-    /// The time to store and commit a large group, and the rate of such groups.
-    pub write_latency: BaseLatency,
-    pub write_pace: RefCell<Pace>,
-    /// The memory of all [`crate::FilledBuffers`].
-    pub filled_bytes: std::sync::Arc<std::sync::atomic::AtomicUsize>,
     pub cache: Rc<PgCache>,
     pub readers: Readers<RefCell<ReadAhead>>,
-    /// Wakes tasks that wait for memory when a group becomes sealable.
-    pub sealable: Notify,
-    /// The state of the background write-back.
-    pub cuts: crate::write::background::Cuts,
-    /// Number of background closes of read-only opens in flight.
-    pub background_closes: Cell<u32>,
-    /// True once the warning about a reduced N for new groups has been logged.
-    pub warned_reduced_geometry: Cell<bool>,
     pub throttle: Rc<Throttle>,
     pub buffers: Rc<Buffers>,
     pub inodes: Rc<InodeTable>,
     pub namespace: Rc<NamespaceSender>,
     pub backing: BackingReader,
+    pub files: Rc<OpenFiles>,
+    pub groups: Rc<GroupStore>,
+    pub writer: Rc<Writer>,
+    pub holders: Rc<Holders>,
 }
 
 impl Client {
@@ -149,40 +125,53 @@ impl Client {
         let inodes = Rc::new(InodeTable::new(rpc.payers()));
         let namespace = Rc::new(NamespaceSender::new(&rpc, &session));
         let backing = BackingReader::new(&rpc, &options, &buffers);
+        // A reopen and a commit call the holders, which in turn write files back.
+        let mut write_path = None;
+        let holders = Rc::new_cyclic(|holders| {
+            let files = Rc::new(OpenFiles::new(
+                &rpc,
+                &session,
+                &options,
+                &inodes,
+                &namespace,
+                holders.clone(),
+            ));
+            let groups =
+                Rc::new(GroupStore::new(&rpc, &session, &io, &options, &files, holders.clone()));
+            let writer = Rc::new(Writer::new(
+                &rpc, &session, &io, &options, &inodes, &buffers, &files, &groups,
+            ));
+            let (files, _, writer) = write_path.insert((files, groups, writer));
+            Holders::new(&rpc, &inodes, files, writer)
+        });
+        let (files, groups, writer) = write_path.expect("set by the closure");
         let inner = Inner {
             rpc,
             session,
             io,
-            space_timeout: Cell::new(None),
             is_strict: Cell::new(false),
             is_scratch: Cell::new(false),
-            recovering: Semaphore::new(1),
-            full_nodes: RefCell::default(),
             name_hints: NameHints::default(),
             locks: Locks::default(),
-            holders: Holders::default(),
             trees: CacheUser::new(),
             operation_progressed_at: Cell::new(Instant::ZERO),
             read_latency: BaseLatency::default(),
-            write_latency: BaseLatency::default(),
-            filled_bytes: std::sync::Arc::default(),
-            write_pace: RefCell::default(),
             cache,
             readers: Readers::new(),
-            sealable: Notify::new(),
-            cuts: crate::write::background::Cuts::default(),
-            background_closes: Cell::new(0),
-            warned_reduced_geometry: Cell::new(false),
             throttle,
             buffers,
             inodes,
             namespace,
             backing,
+            files,
+            groups,
+            writer,
+            holders,
             options: options.clone(),
         };
         let credentials = Rc::new(options.credentials.clone());
         let inner = Rc::new(inner);
-        inner.rt().spawn(reclaim_opens(Rc::downgrade(&inner), inner.rt().clone()));
+        inner.rt().spawn(reclaim_opens(Rc::downgrade(&inner.files), inner.rt().clone()));
         let meter = inner.session.meter(credentials.uid, options.own_job().as_ref());
         Ok(Self { inner, credentials, detail: ReplyDetail::Entry, meter, registers: false })
     }
@@ -206,7 +195,7 @@ impl Client {
             inner.buffers.write_budget().free(),
             inner.buffers.write_buffer_bytes(),
             inner.rpc.pool().stats(),
-            inner.geometry(),
+            inner.groups.geometry(),
             files.join("; "),
         )
     }
@@ -266,184 +255,16 @@ impl Inner {
         self.rpc.rt()
     }
 
-    /// When a write with this deadline stops waiting for space.
-    pub fn space_deadline(&self, deadline: Instant) -> Instant {
-        let deadline = self.rpc.extended(deadline);
-        let Some(timeout) = self.space_timeout.get() else { return deadline };
-        let earlier = self.options.command_timeout.saturating_sub(timeout);
-        Instant::ZERO + deadline.since(Instant::ZERO).saturating_sub(earlier)
-    }
-
-    /// The geometry for new groups: the user's or the cluster's setting, reduced if too few active
-    /// nodes accept blocks.
-    pub fn geometry(&self) -> Option<Geometry> {
-        let map = self.rpc.map();
-        let small = |n: u32| u8::try_from(n).unwrap_or(0);
-        let wanted = self
-            .options
-            .geometry
-            .or_else(|| Geometry::new(small(map.data), small(map.parity)).ok())?;
-        let usable = self.io.usable_geometry(wanted)?;
-        let smaller = usable.data() < wanted.data();
-        if smaller && !self.warned_reduced_geometry.replace(smaller) {
-            tracing::warn!(
-                "too few nodes or devices are available for {wanted}; new parity groups use \
-                 {usable}"
-            );
-        } else if !smaller && self.warned_reduced_geometry.replace(false) {
-            tracing::info!("new parity groups use {usable} again");
-        }
-        Some(usable)
-    }
-
-    /// Replaces the session `lost`, which a server no longer accepts, and reopens all files. If
-    /// another task has started the recovery, waits for it to finish.
-    async fn recover(self: &Rc<Self>, lost: SessionId, end: SessionEnd) -> Result<()> {
-        let _one = self.recovering.acquire(1).await;
-        let mut lost = lost;
-        let mut end = end;
-        for _ in 0..RECOVERY_ATTEMPTS {
-            if !self.session.replace(lost, end).await? {
-                return Ok(());
-            }
-            lost = self.session.id();
-            if self.reopen_all().await {
-                return Ok(());
-            }
-            end = SessionEnd::Expired;
-        }
-        Err(Error::errno_of(
-            libc::EIO,
-            "session recovery failed: every new session was lost immediately",
-        ))
-    }
-
-    /// Reopens a file, and retries while the backing file system is unavailable. A transient outage
-    /// must not lose buffered writes.
-    async fn reopen_with_retry(
-        self: &Rc<Self>,
-        inode: &Rc<Inode>,
-        which: Opens,
-        deadline: Instant,
-    ) -> Result<()> {
-        let mut attempt = 0;
-        loop {
-            match self.reopen(inode, which).await {
-                Err(error) if error.is(Code::BfsUnavailable) && !self.rpc.is_overdue(deadline) => {
-                    let cause = crate::waiting::Cause::Failed(&error);
-                    self.rpc.waiting(self.rpc.wait_until(deadline), cause);
-                    self.rpc.back_off(attempt).await;
-                    attempt += 1;
-                }
-                result => return result,
-            }
-        }
-    }
-
-    /// Reopens all files. Returns false if the new session was lost meanwhile.
-    async fn reopen_all(self: &Rc<Self>) -> bool {
-        let nodes: Vec<Rc<Inode>> = self.inodes.borrow().values().cloned().collect();
-        let deadline = self.rpc.deadline();
-        for inode in nodes {
-            match self.reopen_with_retry(&inode, Opens::Outdated, deadline).await {
-                Ok(()) => {}
-                Err(error) if error.is(Code::NoSession) => return false,
-                Err(error) => inode.fail(error),
-            }
-        }
-        true
-    }
-
-    /// Recovers if `error` reports that the session `used` is lost. Returns true if a new session
-    /// is open.
-    pub async fn recover_session(self: &Rc<Self>, error: &Error, used: SessionId) -> bool {
-        let end = if error.is_revoked() { SessionEnd::Revoked } else { SessionEnd::Expired };
-        error.is(Code::NoSession) && Box::pin(self.recover(used, end)).await.is_ok()
-    }
-
-    /// Repeats the opens that a recovery has missed: those that were refused then, and those that
-    /// were in flight in the former session.
-    pub async fn reopen_outdated(self: &Rc<Self>, inode: &Rc<Inode>) -> Result<()> {
-        let one = self.recovering.acquire(1).await;
-        let session = self.session.id();
-        let reopened = self.reopen_with_retry(inode, Opens::Outdated, self.rpc.deadline()).await;
-        drop(one);
-        match reopened {
-            Err(error) if !self.recover_session(&error, session).await => Err(error),
-            _ => Ok(()),
-        }
-    }
-
-    /// Like [`Self::recover_session`], for a request that carried a capability of `used`. Returns
-    /// true if the file now has a new capability.
-    pub async fn renew_capability(
-        self: &Rc<Self>,
-        error: &Error,
-        inode: &Rc<Inode>,
-        used: SessionId,
-    ) -> bool {
-        if error.is(Code::StaleFile) {
-            return Box::pin(self.reopen_after_restart(inode)).await;
-        }
-        if !self.recover_session(error, used).await {
-            return false;
-        }
-        if inode.uses_session(used) && Box::pin(self.reopen_outdated(inode)).await.is_err() {
-            return false;
-        }
-        !inode.uses_session(used)
-    }
-
-    /// Handles a `StaleFile` reply. A file record that holds nothing but an open is not durable
-    /// immediately, so it can be lost when the server crashes. Reopening the file registers it with
-    /// the new server process. Returns true if the file is open there now.
-    pub async fn reopen_after_restart(self: &Rc<Self>, inode: &Rc<Inode>) -> bool {
-        let one = self.recovering.acquire(1).await;
-        let process = || self.rpc.process_of(self.rpc.record_partition(inode.fid));
-        if let Some((server, when)) = inode.reopened_at.get()
-            && Some(server) == process()
-        {
-            // Requests sent before the reopen may still fail this way. Later replies are
-            // authoritative.
-            return self.rt().now().since(when) < REOPEN_GRACE;
-        }
-        let session = self.session.id();
-        match self.reopen_with_retry(inode, Opens::All, self.rpc.deadline()).await {
-            Ok(()) => {
-                inode.reopened_at.set(process().map(|process| (process, self.rt().now())));
-                !inode.opens.borrow().is_empty()
-            }
-            Err(error) => {
-                drop(one);
-                self.recover_session(&error, session).await
-            }
-        }
-    }
-
-    /// Waits until the file is writable in the current session, and returns that session.
-    pub async fn writable(self: &Rc<Self>, inode: &Inode) -> Result<SessionId> {
-        let session = inode.write_capability.get().session;
-        if session != self.session.id() {
-            // The recovery that has replaced the session may still be reopening files.
-            drop(Box::pin(self.recovering.acquire(1)).await);
-        }
-        let session = inode.write_capability.get().session;
-        if session == self.session.id() {
-            return Ok(session);
-        }
-        Err(Error::errno_of(libc::ESTALE, "cannot reopen the file after the session was lost"))
-    }
-
     /// Writes back every file.
     pub async fn flush_all(self: &Rc<Self>) -> Result<()> {
         let uncreated = Box::pin(self.register_local_writers()).await;
         let mut result = uncreated.into_iter().next().map_or(Ok(()), |(_, error)| Err(error));
         let nodes: Vec<Rc<Inode>> = self.inodes.borrow().values().cloned().collect();
         for inode in &nodes {
-            self.seal(inode);
+            self.writer.seal(inode);
         }
         for inode in nodes {
-            result = result.and(self.flush(&inode).await);
+            result = result.and(self.writer.flush(&inode).await);
         }
         result
     }

@@ -21,6 +21,7 @@ mod file;
 mod helpers;
 mod locks;
 mod namespace;
+mod open_files;
 mod options;
 mod pace;
 mod read;

@@ -142,7 +142,7 @@ impl Client {
             };
             return bb_runtime::boxed(with_trees).await;
         }
-        self.inner.send_namespace_op(&self.credentials, op, detail).await
+        self.inner.files.send_namespace_op(&self.credentials, op, detail).await
     }
 
     pub(crate) async fn admit_op(&self, op: &mut NamespaceOp) -> Result<()> {
@@ -158,6 +158,7 @@ impl Client {
     pub(crate) async fn path_rule(&self, op: &mut NamespaceOp) -> Result<u32> {
         let (inner, stamp) = (&self.inner, self.inner.rpc.payers().stamp());
         let ask = async |probe| match inner
+            .files
             .send_namespace_op(&self.credentials, probe, ReplyDetail::Attributes)
             .await
         {
@@ -286,7 +287,7 @@ impl File {
                 let writes = &inner.throttle.writes;
                 let _turn =
                     writes.enter(gate.share(), piece.len() as u64, WRITE_TURN_WAIT_MAX).await;
-                inner.write(&self.inode, offset + done as u64, piece).await?;
+                inner.writer.write(&self.inode, offset + done as u64, piece).await?;
                 (rest, done) = (later, done + piece.len());
             }
         }

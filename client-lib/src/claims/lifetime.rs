@@ -9,8 +9,8 @@ use bb_proto::meta::{FileHandle, WHOLE_FILE};
 use bb_runtime::Instant;
 use futures_util::future::join_all;
 
+use super::Holders;
 use super::holder::{Holder, Phase};
-use crate::client::Inner;
 use crate::file::inode::{Inode, InodeOpen};
 
 /// How long an exiting program waits for the release of its claims.
@@ -52,9 +52,9 @@ impl Closing {
     }
 
     /// Waits until the pages of the remaining readers are gone, because their claims are about to end.
-    pub async fn await_pages(&self, inner: &Rc<Inner>, inode: &Rc<Inode>) {
+    pub async fn await_pages(&self, holders: &Rc<Holders>, inode: &Rc<Inode>) {
         if let Some(holder) = self.holder.as_ref().filter(|holder| holder.has_outdated_pages()) {
-            inner.serve_holder(inode, holder);
+            holders.serve_holder(inode, holder);
             holder.await_dropped_pages().await;
         }
     }
@@ -65,33 +65,33 @@ impl Closing {
     }
 
     /// Completes the close. If it has failed, the holder ends when its data has an outcome.
-    pub fn finish(self, inner: &Rc<Inner>, inode: &Rc<Inode>, has_ended: bool) {
+    pub fn finish(self, holders: &Rc<Holders>, inode: &Rc<Inode>, has_ended: bool) {
         let Some(holder) = self.holder.filter(|holder| holder.phase() != Phase::Ended) else {
             return;
         };
         if has_ended {
-            return inner.end_closed_holder(inode, &holder);
+            return holders.end_closed_holder(inode, &holder);
         }
         let mut claims = holder.claims.borrow_mut();
         if claims.phase == Phase::Closing {
             claims.phase = Phase::Draining;
         }
         drop(claims);
-        inner.serve_holder(inode, &holder);
+        holders.serve_holder(inode, &holder);
     }
 }
 
-impl Inner {
-    fn end_closed_holder(self: &Rc<Self>, inode: &Inode, holder: &Rc<Holder>) {
+impl Holders {
+    fn end_closed_holder(&self, inode: &Inode, holder: &Rc<Holder>) {
         holder.end(inode);
         if holder.claims.borrow().asked_at.is_some() {
             // One of its requests may have arrived after the close.
-            self.rt().spawn(self.send_last(holder.id, holder.capability.get()));
+            self.rpc.rt().spawn(self.send_last(holder.id, holder.capability.get()));
         }
     }
 
     /// Ends a holder that has only read, if no open needs it. Returns its id for the close, or 0.
-    pub fn end_unused_reader(self: &Rc<Self>, inode: &Inode) -> u64 {
+    pub fn end_unused_reader(&self, inode: &Inode) -> u64 {
         let holder = inode.holder.borrow().clone().filter(|held| !held.claims.borrow().may_write);
         let Some(holder) = holder.filter(|_| inode.coherent_open().is_none()) else { return 0 };
         self.end_closed_holder(inode, &holder);
@@ -116,15 +116,15 @@ impl Inner {
             // The file had no writer, so the close of one within its term has been served.
             let is_closed = claims.phase == Phase::Closing
                 && claims.pages.is_empty()
-                && self.rt().now() < claims.valid_until;
+                && self.rpc.rt().now() < claims.valid_until;
             drop(claims);
             if !is_closed {
-                self.rt().spawn(self.send_last(handle.open_id, capability));
+                self.rpc.rt().spawn(self.send_last(handle.open_id, capability));
                 return;
             }
             self.end_closed_holder(inode, &present);
         }
-        let holder = Holder::new(handle.open_id, self.rt(), capability);
+        let holder = Holder::new(handle.open_id, self.rpc.rt(), capability);
         let mut claims = holder.claims.borrow_mut();
         claims.stamp = handle.claim_stamp;
         claims.may_write = opened.claims_writes();
@@ -147,14 +147,14 @@ impl Inner {
 
     /// Releases the claims of all files whose data is committed, for a program that exits or calls
     /// exec. The next writer would otherwise wait until they can be broken.
-    pub async fn release_claims(self: &Rc<Self>) {
+    pub async fn release_claims(&self) {
         let inodes = self.inodes.select(|inode| inode.holder.borrow().is_some());
         if inodes.is_empty() {
             return;
         }
         let release = |inode: Rc<Inode>| async move {
             // The claims stay if this fails.
-            let _ = self.send_sealed(&inode, inode.unacked_end.get()).await;
+            let _ = self.writer.send_sealed(&inode, inode.unacked_end.get()).await;
             let holder = inode.holder.borrow().clone();
             // The cache above the client ends with it.
             holder.iter().for_each(|holder| holder.claims.borrow_mut().pages.clear());
@@ -163,6 +163,7 @@ impl Inner {
                 self.send_last(holder.id, holder.capability.get()).await;
             }
         };
-        let _ = self.rt().timeout(EXIT_WAIT_MAX, join_all(inodes.into_iter().map(release))).await;
+        let _ =
+            self.rpc.rt().timeout(EXIT_WAIT_MAX, join_all(inodes.into_iter().map(release))).await;
     }
 }

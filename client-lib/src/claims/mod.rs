@@ -35,28 +35,36 @@ use bb_proto::Fid;
 use bb_proto::meta::{CLAIM_SILENCE, ClaimMode, WHOLE_FILE, Witness};
 use bb_runtime::Instant;
 
-pub use self::gate::{WriteGate, WritePass};
-pub(crate) use self::holder::{Hold, Holder, Standing, broken_claim};
 use self::holder::{Need, Phase, Want};
-pub(crate) use self::lifetime::Closing;
-pub use self::page_calls::Fill;
-pub use self::pages::PageCache;
 use self::parking::Parked;
-pub(crate) use self::series::Series;
-use crate::client::{Client, Inner};
+use crate::client::Client;
+use crate::connection::rpc::Rpc;
 use crate::error::Result;
 use crate::file::File;
 use crate::file::inode::{Inode, InodeOpen};
+use crate::file::table::InodeTable;
+use crate::open_files::OpenFiles;
 use crate::waiting::Cause;
+use crate::write::Writer;
+
+pub use self::gate::{WriteGate, WritePass};
+pub(crate) use self::holder::{Hold, Holder, Standing, broken_claim};
+pub(crate) use self::lifetime::Closing;
+pub use self::page_calls::Fill;
+pub use self::pages::PageCache;
+pub(crate) use self::series::Series;
 
 /// The interval at which a waiting call reports its wait.
 const NOTICE_INTERVAL: Duration = Duration::from_secs(1);
 /// A byte beyond every size. A check of it confirms the size.
 const BEYOND_THE_END: Range<u64> = u64::MAX - 1..u64::MAX;
 
-/// The state that all holders of a client share.
-#[derive(Default)]
+/// Requests, renews and releases the claims of one client.
 pub(crate) struct Holders {
+    rpc: Rpc,
+    inodes: Rc<InodeTable>,
+    files: Rc<OpenFiles>,
+    writer: Rc<Writer>,
     sequence: Cell<u64>,
     witness: Cell<Witness>,
     /// Each watch that waits at a server has a clone.
@@ -67,6 +75,25 @@ pub(crate) struct Holders {
 }
 
 impl Holders {
+    pub fn new(
+        rpc: &Rpc,
+        inodes: &Rc<InodeTable>,
+        files: &Rc<OpenFiles>,
+        writer: &Rc<Writer>,
+    ) -> Self {
+        Self {
+            rpc: rpc.clone(),
+            inodes: inodes.clone(),
+            files: files.clone(),
+            writer: writer.clone(),
+            sequence: Cell::new(0),
+            witness: Cell::default(),
+            waiting_watches: Rc::default(),
+            unserved: RefCell::default(),
+            parked: Parked::default(),
+        }
+    }
+
     /// Records that the client is running, and waits for another that may be dead.
     pub fn note_refusal(&self, now: Instant) {
         let mut witness = self.witness.get();
@@ -102,7 +129,7 @@ impl Client {
     pub async fn await_size(&self, fid: Fid) -> Result<()> {
         let Some(inode) = self.inner.inodes.borrow().get(&fid).cloned() else { return Ok(()) };
         let Some(opened) = inode.coherent_open() else { return Ok(()) };
-        self.inner.check_writers(&inode, &opened, BEYOND_THE_END).await
+        self.inner.holders.check_writers(&inode, &opened, BEYOND_THE_END).await
     }
 }
 
@@ -143,7 +170,7 @@ impl Drop for Waiting<'_> {
     }
 }
 
-impl Inner {
+impl Holders {
     /// Waits until the primary has granted a want. Returns `None` if the holder ends first.
     async fn await_want(
         self: &Rc<Self>,
@@ -154,7 +181,7 @@ impl Inner {
     ) -> Option<Result<Option<Hold>>> {
         let want = Rc::new(Want {
             need,
-            began_at: self.rt().now(),
+            began_at: self.rpc.rt().now(),
             ticket: Cell::new(0),
             outcome: RefCell::default(),
         });
@@ -180,7 +207,7 @@ impl Inner {
                 self.rpc.waiting(self.rpc.wait_until(deadline), cause);
             }
             // The next iteration reports a timeout.
-            let _ = self.rt().timeout(NOTICE_INTERVAL, holder.answered.notified()).await;
+            let _ = self.rpc.rt().timeout(NOTICE_INTERVAL, holder.answered.notified()).await;
         }
     }
 
@@ -200,8 +227,8 @@ impl Inner {
         let start = || {
             // The commit that closes a writer also ends the holder with its id.
             let is_named = opened.claims_writes() && !opened.closing.get();
-            let id = if is_named { opened.open_id.get() } else { self.rt().random_u64() };
-            Holder::new(id, self.rt(), opened.capability.get())
+            let id = if is_named { opened.open_id.get() } else { self.rpc.rt().random_u64() };
+            Holder::new(id, self.rpc.rt(), opened.capability.get())
         };
         inode.holder.borrow_mut().get_or_insert_with(start).clone()
     }
@@ -273,12 +300,12 @@ impl File {
     }
 
     fn holder(&self) -> Rc<Holder> {
-        self.client.inner.holder_of(&self.inode, &self.opened)
+        self.client.inner.holders.holder_of(&self.inode, &self.opened)
     }
 
     async fn ask(&self, mode: ClaimMode, range: &Range<u64>) -> Result<Option<Hold>> {
         let need = Need::of(&self.opened, mode, range.clone());
-        self.client.inner.ask(&self.inode, &self.opened, need).await
+        self.client.inner.holders.ask(&self.inode, &self.opened, need).await
     }
 
     /// Claims the bytes of a write, which may be buffered while the result lives.
@@ -303,7 +330,7 @@ impl File {
         let ahead = series.observe(write);
         if !ahead.is_empty() {
             holder.claims.borrow_mut().ahead.extend(ahead);
-            self.client.inner.serve_holder(&self.inode, holder);
+            self.client.inner.holders.serve_holder(&self.inode, holder);
         }
     }
 
@@ -332,6 +359,6 @@ impl File {
         if !self.opened.is_coherent {
             return Ok(());
         }
-        self.client.inner.check_writers(&self.inode, &self.opened, range).await
+        self.client.inner.holders.check_writers(&self.inode, &self.opened, range).await
     }
 }

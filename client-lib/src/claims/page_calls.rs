@@ -132,7 +132,7 @@ impl File {
             let Some(opened) = mappable.or(own).or_else(|| inode.coherent_open()) else {
                 return Ok(Fill::begin(None, range));
             };
-            let holder = client.inner.holder_of(inode, &opened);
+            let holder = client.inner.holders.holder_of(inode, &opened);
             if !Mutant::AwaitLockedPage.is_active() {
                 holder.forget_pages(&range);
             }
@@ -145,7 +145,7 @@ impl File {
                     is_for_pages: true,
                 };
                 let granted =
-                    Box::pin(client.inner.await_want(inode, &holder, need, deadline)).await;
+                    Box::pin(client.inner.holders.await_want(inode, &holder, need, deadline)).await;
                 if granted.transpose()?.is_none() {
                     continue;
                 }
@@ -239,7 +239,7 @@ impl File {
             claims.add_pages(&WHOLE_FILE, false, holder.rt.now());
             claims.pages.outdate(&WHOLE_FILE);
             drop(claims);
-            self.client.inner.serve_holder(&self.inode, &holder);
+            self.client.inner.holders.serve_holder(&self.inode, &holder);
         }
     }
 

@@ -10,9 +10,9 @@ use bb_proto::meta::{self, ReadersWatch, ReadersWatchReply, WATCHED_READERS_MAX,
 use bb_proto::{Kind, PartitionId, TruncateEpoch};
 use bb_runtime::{Instant, Rt};
 
+use super::Holders;
 use super::holder::{Claims, Holder, Phase};
 use super::tasks::{IDLE_TIME, WATCH_TIME};
-use crate::client::Inner;
 use crate::connection::rpc::Request;
 use crate::error::Result;
 use crate::file::inode::Inode;
@@ -46,28 +46,28 @@ impl Claims {
     }
 }
 
-impl Inner {
+impl Holders {
     /// Enters a holder that has no task in the next watch of its partition.
     pub(super) fn park(self: &Rc<Self>, inode: &Rc<Inode>, holder: &Rc<Holder>) {
         if std::mem::replace(&mut holder.claims.borrow_mut().is_parked, true) {
             return;
         }
-        let mut parked = self.holders.parked.0.borrow_mut();
+        let mut parked = self.parked.0.borrow_mut();
         if parked.is_empty() {
-            self.rt().spawn(gather(Rc::downgrade(self), self.rt().clone()));
+            self.rpc.rt().spawn(gather(Rc::downgrade(self), self.rpc.rt().clone()));
         }
         parked.push((Rc::downgrade(inode), Rc::downgrade(holder)));
     }
 
     /// Returns true if a parked holder still needs a watch. Ends it if it is idle.
-    fn stays_parked(self: &Rc<Self>, Member { inode, holder }: &Member) -> bool {
+    fn stays_parked(&self, Member { inode, holder }: &Member) -> bool {
         let mut claims = holder.claims.borrow_mut();
         if claims.is_served || claims.phase != Phase::Active {
             claims.is_parked = false;
             return false;
         }
         let is_idle =
-            self.rt().now().since(claims.used_at) >= IDLE_TIME && claims.is_unneeded(inode);
+            self.rpc.rt().now().since(claims.used_at) >= IDLE_TIME && claims.is_unneeded(inode);
         drop(claims);
         if is_idle {
             self.end_idle_holder(inode, holder);
@@ -77,7 +77,7 @@ impl Inner {
 
     /// Sends one watch. Parks the holders that it has renewed again, and starts the tasks of the rest.
     async fn watch_readers(self: Rc<Self>, partition: PartitionId, members: Vec<Member>) {
-        let sent_at = self.rt().now();
+        let sent_at = self.rpc.rt().now();
         let watched = |Member { inode, holder }: &Member| WatchedReader {
             fid: inode.fid.into(),
             holder: holder.id,
@@ -117,26 +117,26 @@ impl Inner {
     ) -> Result<ReadersWatchReply> {
         // All watches of a client end at the same times, so that the next round can merge them.
         let period_ms = WATCH_TIME.as_millis();
-        let wait_ms = period_ms - self.rt().now().since(Instant::ZERO).as_millis() % period_ms;
+        let wait_ms = period_ms - self.rpc.rt().now().since(Instant::ZERO).as_millis() % period_ms;
         let wait_ms = wait_ms.min(timeout.as_millis() / 2);
         let watch = ReadersWatch { holders, wait_ms: u32::try_from(wait_ms).unwrap_or(0) };
         let request = Request::new(Kind::ReadersWatch, meta::encode(&watch));
-        let reply = self.rt().timeout(timeout, self.rpc.call(partition, &request)).await;
+        let reply = self.rpc.rt().timeout(timeout, self.rpc.call(partition, &request)).await;
         Ok(meta::decode(&reply.map_err(|_| self.rpc.timed_out())??.body)?)
     }
 }
 
 /// Starts the watches of the holders that are parked within [`GATHER_TIME`].
-async fn gather(client: Weak<Inner>, rt: Rt) {
+async fn gather(holders: Weak<Holders>, rt: Rt) {
     rt.sleep(GATHER_TIME).await;
-    let Some(inner) = client.upgrade() else { return };
+    let Some(holders) = holders.upgrade() else { return };
     let mut by_partition = BTreeMap::<PartitionId, Vec<Member>>::new();
-    for (inode, holder) in inner.holders.parked.0.take() {
+    for (inode, holder) in holders.parked.0.take() {
         let member =
             inode.upgrade().zip(holder.upgrade()).map(|(inode, holder)| Member { inode, holder });
-        if let Some(member) = member.filter(|member| inner.stays_parked(member)) {
+        if let Some(member) = member.filter(|member| holders.stays_parked(member)) {
             by_partition
-                .entry(inner.rpc.record_partition(member.inode.fid))
+                .entry(holders.rpc.record_partition(member.inode.fid))
                 .or_default()
                 .push(member);
         }
@@ -144,7 +144,7 @@ async fn gather(client: Weak<Inner>, rt: Rt) {
     for (partition, mut members) in by_partition {
         while !members.is_empty() {
             let batch = members.split_off(members.len().saturating_sub(WATCHED_READERS_MAX));
-            rt.spawn(inner.clone().watch_readers(partition, batch));
+            rt.spawn(holders.clone().watch_readers(partition, batch));
         }
     }
 }

@@ -10,10 +10,10 @@ use bb_proto::{Capability, Code, Kind, TruncateEpoch};
 use bb_runtime::Rt;
 use futures_util::future::{Either, join, select};
 
+use super::Holders;
 use super::exchange::Exchange;
 use super::holder::{Holder, Phase};
 use super::pages::drop_outdated_pages;
-use crate::client::Inner;
 use crate::connection::rpc::Request;
 use crate::error::Result;
 use crate::file::inode::{Inode, InodeOpen};
@@ -36,35 +36,35 @@ const OPEN_DELAY: Duration = Duration::from_millis(5);
 /// A close normally ends its claims within this time.
 const CLOSE_DELAY: Duration = Duration::from_millis(500);
 
-impl Inner {
+impl Holders {
     /// Starts a holder's task, unless it is running.
     pub(super) fn serve_holder(self: &Rc<Self>, inode: &Rc<Inode>, holder: &Rc<Holder>) {
         if std::mem::replace(&mut holder.claims.borrow_mut().is_served, true) {
             return holder.changed.notify_all();
         }
-        self.rt().spawn(serve(Rc::downgrade(self), inode.clone(), holder.clone()));
+        self.rpc.rt().spawn(serve(Rc::downgrade(self), inode.clone(), holder.clone()));
     }
 
     /// Starts the tasks of a holder that an open has made, unless the file is closed first.
     pub(super) fn serve_holder_later(self: &Rc<Self>, inode: &Rc<Inode>) {
-        let mut unserved = self.holders.unserved.borrow_mut();
+        let mut unserved = self.unserved.borrow_mut();
         if unserved.is_empty() {
-            self.rt().spawn(serve_opens(Rc::downgrade(self), self.rt().clone()));
+            self.rpc.rt().spawn(serve_opens(Rc::downgrade(self), self.rpc.rt().clone()));
         }
-        unserved.push((Rc::downgrade(inode), self.rt().cached_now()));
+        unserved.push((Rc::downgrade(inode), self.rpc.rt().cached_now()));
     }
 
     /// Tells the primary that a holder has ended. Its id may be in use again before that arrives,
     /// so all attempts have the sequence number of now.
     pub(super) fn send_last(
-        self: &Rc<Self>,
+        &self,
         id: u64,
         capability: Capability,
     ) -> impl Future<Output = ()> + use<> {
         let request = ClaimRequest {
             capability: (&capability).into(),
             holder: id,
-            sequence: self.holders.next_sequence(),
+            sequence: self.next_sequence(),
             is_last: true,
             ..ClaimRequest::default()
         };
@@ -79,20 +79,20 @@ impl Inner {
         }
     }
 
-    pub(super) fn end_idle_holder(self: &Rc<Self>, inode: &Inode, holder: &Rc<Holder>) {
+    pub(super) fn end_idle_holder(&self, inode: &Inode, holder: &Rc<Holder>) {
         holder.end(inode);
-        self.rt().spawn(self.send_last(holder.id, capability_for(inode, holder)));
+        self.rpc.rt().spawn(self.send_last(holder.id, capability_for(inode, holder)));
     }
 
-    async fn exchange(self: &Rc<Self>, inode: &Rc<Inode>, holder: &Rc<Holder>, mut step: Exchange) {
+    async fn exchange(&self, inode: &Rc<Inode>, holder: &Rc<Holder>, mut step: Exchange) {
         let capability = capability_for(inode, holder);
         step.request.capability = (&capability).into();
         step.request.holder = holder.id;
-        let sent_at = Cell::new(self.rt().now());
+        let sent_at = Cell::new(self.rpc.rt().now());
         let build = |_is_retry| {
-            sent_at.set(self.rt().now());
-            let break_after = self.holders.break_after(sent_at.get());
-            step.request.sequence = self.holders.next_sequence();
+            sent_at.set(self.rpc.rt().now());
+            let break_after = self.break_after(sent_at.get());
+            step.request.sequence = self.next_sequence();
             step.request.break_after_ms =
                 break_after.map(|after| u64::try_from(after.as_millis()).unwrap_or(u64::MAX));
             Request::new(Kind::Claim, meta::encode(&step.request))
@@ -102,21 +102,21 @@ impl Inner {
         match reply.map(|reply| decode(&reply?.body)) {
             Some(Ok(reply)) => {
                 if step.apply(&reply, holder, inode, sent_at.get()) {
-                    self.holders.note_refusal(self.rt().now());
-                    step.give_up(&reply, holder, inode, self.holders.witness.get().waited());
+                    self.note_refusal(self.rpc.rt().now());
+                    step.give_up(&reply, holder, inode, self.witness.get().waited());
                 }
                 // The watch may be waiting for a stamp.
                 holder.changed.notify_all();
             }
             Some(Err(error)) => {
                 step.abandon(holder);
-                if !self.renew_capability(&error, inode, capability.session).await {
+                if !self.files.renew_capability(&error, inode, capability.session).await {
                     if error.is(Code::Denied) && !holder.claims.borrow().may_write {
                         return step.waive(holder, inode);
                     }
                     step.fail(holder, &error);
                 }
-                self.rt().sleep(RETRY_PAUSE).await;
+                self.rpc.rt().sleep(RETRY_PAUSE).await;
             }
             None => {}
         }
@@ -135,16 +135,16 @@ impl Inner {
             return;
         }
         claims.is_writing_back = true;
-        let inner = self.clone();
+        let holders = self.clone();
         let inode = inode.clone();
         let holder = holder.clone();
-        self.rt().spawn(async move {
+        self.rpc.rt().spawn(async move {
             let before = (inode.is_flushed(), inode.unacked_end.get());
-            inner.seal(&inode);
-            let sent = inner.send_sealed(&inode, inode.unacked_end.get()).await;
+            holders.writer.seal(&inode);
+            let sent = holders.writer.send_sealed(&inode, inode.unacked_end.get()).await;
             // Its fsync or close reports the error. Until then, the claims protect what is left.
             if sent.is_err() || before == (true, inode.unacked_end.get()) {
-                inner.rt().sleep(RETRY_PAUSE).await;
+                holders.rpc.rt().sleep(RETRY_PAUSE).await;
             }
             let mut claims = holder.claims.borrow_mut();
             claims.is_writing_back = false;
@@ -163,13 +163,13 @@ impl Inner {
             wait_ms: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX),
         };
         let request = Request::new(Kind::ClaimWatch, meta::encode(&watch));
-        let sent_at = self.rt().now();
+        let sent_at = self.rpc.rt().now();
         let call = self.rpc.call(self.rpc.record_partition(inode.fid), &request);
-        let reply = self.rt().timeout(WATCH_TIMEOUT, call).await;
+        let reply = self.rpc.rt().timeout(WATCH_TIMEOUT, call).await;
         let reply = decode(&reply.map_err(|_| self.rpc.timed_out())??.body)?;
         if reply.stamp == 0 && holder.phase() == Phase::Closing {
             // The close has probably ended the claims, and its reply is on its way.
-            self.rt().sleep(RETRY_PAUSE).await;
+            self.rpc.rt().sleep(RETRY_PAUSE).await;
         }
         let mut claims = holder.claims.borrow_mut();
         if claims.stamp != stamp {
@@ -219,21 +219,22 @@ impl Holder {
 }
 
 /// The task of a holder. It ends with the holder, or when that is parked.
-async fn serve(client: Weak<Inner>, inode: Rc<Inode>, holder: Rc<Holder>) {
-    let requests = std::pin::pin!(send_requests(&client, &inode, &holder));
-    let rest = join(watch(&client, &inode, &holder), drop_outdated_pages(&inode, &holder));
+async fn serve(holders: Weak<Holders>, inode: Rc<Inode>, holder: Rc<Holder>) {
+    let requests = std::pin::pin!(send_requests(&holders, &inode, &holder));
+    let rest = join(watch(&holders, &inode, &holder), drop_outdated_pages(&inode, &holder));
     select(requests, std::pin::pin!(rest)).await;
 }
 
 /// Sends a holder's requests, one at a time. Ends or parks the holder when it is idle.
-async fn send_requests(client: &Weak<Inner>, inode: &Rc<Inode>, holder: &Rc<Holder>) {
-    while let Some(inner) = client.upgrade().filter(|_| holder.phase() != Phase::Ended) {
+async fn send_requests(holders: &Weak<Holders>, inode: &Rc<Inode>, holder: &Rc<Holder>) {
+    while let Some(holders) = holders.upgrade().filter(|_| holder.phase() != Phase::Ended) {
+        debug_assert!(holder.claims.borrow().is_served, "a holder with a task is marked as served");
         let changed = holder.changed.notified();
         if holder.phase() == Phase::Broken {
             // A sealed group fails at its commit.
-            inner.seal(inode);
+            holders.writer.seal(inode);
         }
-        let now = inner.rt().now();
+        let now = holders.rpc.rt().now();
         let is_idle = {
             let claims = holder.claims.borrow();
             if now >= claims.valid_until {
@@ -247,18 +248,18 @@ async fn send_requests(client: &Weak<Inner>, inode: &Rc<Inode>, holder: &Rc<Hold
             may_end && claims.is_unneeded(inode)
         };
         if is_idle {
-            return inner.end_idle_holder(inode, holder);
+            return holders.end_idle_holder(inode, holder);
         }
         if holder.claims.borrow().may_park(now) {
             holder.claims.borrow_mut().is_served = false;
-            return inner.park(inode, holder);
+            return holders.park(inode, holder);
         }
         let exchange = holder.claims.borrow_mut().next_exchange(inode, now);
-        inner.write_back_recalled(inode, holder);
+        holders.write_back_recalled(inode, holder);
         match exchange {
-            Some(exchange) => Box::pin(inner.exchange(inode, holder, exchange)).await,
+            Some(exchange) => Box::pin(holders.exchange(inode, holder, exchange)).await,
             None => {
-                drop(inner);
+                drop(holders);
                 // The next iteration checks the timeouts.
                 let pause = holder.claims.borrow().paused_until.map(|until| until.since(now));
                 let _ =
@@ -269,24 +270,24 @@ async fn send_requests(client: &Weak<Inner>, inode: &Rc<Inode>, holder: &Rc<Hold
 }
 
 /// Renews a holder's claims, and receives its recalls.
-async fn watch(client: &Weak<Inner>, inode: &Inode, holder: &Holder) {
+async fn watch(holders: &Weak<Holders>, inode: &Inode, holder: &Holder) {
     while holder.phase() != Phase::Ended {
         if holder.claims.borrow().stamp == 0 {
             let _ = holder.rt.timeout(WATCH_TIME, holder.changed.notified()).await;
-            if client.strong_count() == 0 {
+            if holders.strong_count() == 0 {
                 return;
             }
             continue;
         }
-        let Some(inner) = client.upgrade() else { return };
-        let waiting = &inner.holders.waiting_watches;
+        let Some(holders) = holders.upgrade() else { return };
+        let waiting = &holders.waiting_watches;
         let place = (Rc::strong_count(waiting) <= WAITING_WATCHES_MAX).then(|| waiting.clone());
         let may_wait = place.is_some();
         let has_news = std::mem::take(&mut holder.claims.borrow_mut().has_news);
         let wait = if may_wait && !has_news { WATCH_TIME } else { Duration::ZERO };
-        let watched = holder.unless_ended(inner.watch_once(inode, holder, wait)).await;
+        let watched = holder.unless_ended(holders.watch_once(inode, holder, wait)).await;
         drop(place);
-        drop(inner);
+        drop(holders);
         match watched {
             Some(Err(error)) => {
                 tracing::debug!(fid = %inode.fid, %error, "failed to renew the claims; will retry");
@@ -299,11 +300,11 @@ async fn watch(client: &Weak<Inner>, inode: &Inode, holder: &Holder) {
 }
 
 /// Starts the tasks of the holders that have outlived their delay.
-async fn serve_opens(client: Weak<Inner>, rt: Rt) {
+async fn serve_opens(holders: Weak<Holders>, rt: Rt) {
     loop {
         rt.sleep(OPEN_DELAY).await;
-        let Some(inner) = client.upgrade() else { return };
-        let mut unserved = inner.holders.unserved.borrow_mut();
+        let Some(holders) = holders.upgrade() else { return };
+        let mut unserved = holders.unserved.borrow_mut();
         unserved.retain(|(inode, opened_at)| {
             let Some(inode) = inode.upgrade() else { return false };
             let holder = inode.holder.borrow().clone();
@@ -313,7 +314,7 @@ async fn serve_opens(client: Weak<Inner>, rt: Rt) {
             let delay = if holder.phase() == Phase::Closing { CLOSE_DELAY } else { OPEN_DELAY };
             let is_due = rt.cached_now().since(*opened_at) >= delay;
             if is_due {
-                inner.serve_holder(&inode, &holder);
+                holders.serve_holder(&inode, &holder);
             }
             !is_due
         });

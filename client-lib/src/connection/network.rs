@@ -161,7 +161,7 @@ impl Client {
 
     /// Applies the settings that the transport does not use.
     pub(crate) fn apply(&self, settings: &NetworkSettings) -> Result<()> {
-        self.inner.space_timeout.set(settings.space_timeout);
+        self.inner.groups.set_space_timeout(settings.space_timeout);
         self.inner.is_scratch.set(settings.is_scratch);
         self.inner.rpc.helpers().count.set(settings.helpers);
         self.set_growth_limit(settings.growth_limit());

@@ -91,7 +91,7 @@ impl Client {
         }
         let tracking = Tracking { lease: Some((ticket.holder, known)), ..Tracking::default() };
         let build = || op.clone();
-        let request = inner.send_with(&self.credentials, &build, self.detail, tracking);
+        let request = inner.files.send_with(&self.credentials, &build, self.detail, tracking);
         let reply = self.meter.time(Timed::Metadata, std::pin::pin!(request)).await?;
         let entry = Entry::required(reply.entry)?;
         if entry.attributes.mode & libc::S_IFMT != libc::S_IFDIR {

@@ -58,7 +58,7 @@ impl File {
             }
         }
         // Buffered zeros would extend the file again after another client's truncate.
-        self.client.inner.write_back(&self.inode, false).await
+        self.client.inner.writer.write_back(&self.inode, false).await
     }
 
     async fn extend(&self, end: u64) -> Result<()> {
@@ -68,10 +68,10 @@ impl File {
         // Another client must not take the old size from its cache.
         let _hold = self.claim_write(end - 1..end).await?;
         // The server ignores the size if another client has truncated the file meanwhile.
-        while inner.query_size(inode).await?.size < end {
+        while inner.files.query_size(inode).await?.size < end {
             let mtime_ns = inner.rt().wall().0;
             inode.mtime_ns.set(mtime_ns);
-            if inner.update_size(inode, end, false).await?.size >= end {
+            if inner.files.update_size(inode, end, false).await?.size >= end {
                 inode.mtime_acknowledged(mtime_ns);
                 break;
             }

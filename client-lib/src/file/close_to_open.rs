@@ -1,16 +1,13 @@
 //! What a cache above the client needs for close-to-open consistency.
 
 use std::pin::pin;
-use std::rc::Rc;
 
-use bb_proto::Rights;
 use bb_proto::activity::Timed;
 use bb_proto::meta::{Attributes, ContentsState};
 use bb_runtime::Instant;
 
 use super::File;
 use super::inode::Inode;
-use crate::client::Inner;
 use crate::error::Result;
 
 /// Identifies the contents of a file. Two opens with equal versions saw the same bytes.
@@ -45,7 +42,8 @@ impl File {
             return Ok(());
         }
         let Some(Self { inode, opened, .. }) = self.saved().await? else { return Ok(()) };
-        let sending = pin!(self.client.inner.write_back(inode, !inode.name_is_durable.get()));
+        let sending =
+            pin!(self.client.inner.writer.write_back(inode, !inode.name_is_durable.get()));
         let sent = match inode.has_unsent_writes() {
             // On the mount, an application's close waits here.
             true => self.client.meter.time(Timed::Flush, sending).await,
@@ -60,32 +58,6 @@ impl File {
         let file = self.current();
         file.inode.maps.borrow_mut().invalidate();
         file.inode.size_requested_at.set(Instant::ZERO);
-    }
-}
-
-impl Inner {
-    /// Sends a file's buffered data, size and mtime. With `durable_name`, also makes its name
-    /// durable.
-    pub async fn write_back(self: &Rc<Self>, inode: &Rc<Inode>, durable_name: bool) -> Result<()> {
-        if durable_name {
-            self.flush_with_name(inode).await?;
-        } else {
-            self.flush(inode).await?;
-        }
-        let durable_name = durable_name && !inode.name_is_durable.get();
-        let (raise, mtime_ns) = (inode.unacked_end.get(), inode.mtime_ns.get());
-        let may_write = inode.write_capability.get().rights.after_exchange().allows(Rights::WRITE);
-        if may_write && (raise > 0 || mtime_ns != 0 || durable_name) {
-            let mtime_ns = inode.committed_mtime();
-            self.update_size(inode, raise, durable_name).await?;
-            inode.name_is_durable.set(inode.name_is_durable.get() || durable_name);
-            inode.mtime_acknowledged(mtime_ns);
-            // A background request with the same mtime may have started meanwhile.
-            while inode.background.is_sending.get() {
-                inode.progress.notified().await;
-            }
-        }
-        Ok(())
     }
 }
 

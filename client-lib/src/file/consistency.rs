@@ -88,7 +88,7 @@ impl File {
         // ROMIO omits the fsync after non-blocking writes, so the name must be durable already.
         let needs_name = !inode.name_is_durable.get();
         if extends || needs_name {
-            inner.update_size(inode, raise, needs_name).await?;
+            inner.files.update_size(inode, raise, needs_name).await?;
             inode.name_is_durable.set(true);
         }
         Ok(())

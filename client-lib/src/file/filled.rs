@@ -79,9 +79,9 @@ impl File {
         let open = self.current().inode.open_group.borrow();
         Some(WriteBuffers {
             pool: inner.rpc.pool().clone(),
-            slab_bytes: PgLayout::full(inner.geometry()?, 14).block_bytes(),
+            slab_bytes: PgLayout::full(inner.groups.geometry()?, 14).block_bytes(),
             origin: end.wrapping_sub(open.as_ref().map_or(0, |open| open.packer.used().into())),
-            filled_bytes: inner.filled_bytes.clone(),
+            filled_bytes: inner.writer.filled_bytes().clone(),
         })
     }
 
@@ -123,7 +123,7 @@ impl File {
         let mut at = offset;
         for (slab, part) in data.slabs.drain(..) {
             let end = at + part.len() as u64;
-            file.inner().write_slab(&file.inode, at, slab, part).await?;
+            file.inner().writer.write_slab(&file.inode, at, slab, part).await?;
             at = end;
         }
         meter.count_write(len);

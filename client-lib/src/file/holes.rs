@@ -97,9 +97,9 @@ impl File {
     /// The parts of `range` that may have data, including the committed writes of other clients.
     pub(super) async fn data_ranges(&self, range: Range<u64>) -> Result<Vec<Range<u64>>> {
         self.check_writers(range.clone()).await?;
-        self.client.inner.flush(&self.inode).await?;
+        self.client.inner.writer.flush(&self.inode).await?;
         self.discard_cached_state();
-        let registered = Registered::of(&self.client.inner.query_size(&self.inode).await?);
+        let registered = Registered::of(&self.client.inner.files.query_size(&self.inode).await?);
         let end = range.end.min(self.inode.size());
         let mut ranges = Vec::new();
         let mut at = range.start;
@@ -118,8 +118,8 @@ impl File {
     /// reading the fragment map. The file then counts as having no holes.
     async fn begin_seek(&self, offset: u64) -> Result<Option<(Registered, u64)>> {
         self.check_writers(offset..u64::MAX).await?;
-        self.client.inner.flush(&self.inode).await?;
-        let state = self.client.inner.query_size(&self.inode).await?;
+        self.client.inner.writer.flush(&self.inode).await?;
+        let state = self.client.inner.files.query_size(&self.inode).await?;
         if offset >= self.inode.size() {
             return Err(no_data());
         }

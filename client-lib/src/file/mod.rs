@@ -13,17 +13,16 @@ pub(crate) mod table;
 mod truncate;
 
 use std::cell::{Cell, RefCell};
-use std::future::{Future, poll_fn};
+use std::future::Future;
 use std::ops::Range;
 use std::pin::pin;
 use std::rc::Rc;
-use std::task::Poll;
 
 use bb_proto::accounting::Call;
 use bb_proto::activity::Timed;
 use bb_proto::meta::{
-    self, Attributes, ContentsState, FileHandle, FileSize, FileStat, FileState, NamespaceOp,
-    NamespaceReply, OpOpen,
+    self, Attributes, ContentsState, FileHandle, FileSize, FileState, NamespaceOp, NamespaceReply,
+    OpOpen,
 };
 use bb_proto::{Code, Kind, Rights};
 use bb_runtime::Instant;
@@ -35,7 +34,6 @@ use self::inode::{Inode, InodeOpen};
 use crate::accounting::usage::Meter;
 use crate::claims::{Closing, Fill, Hold, Series};
 use crate::client::{Client, Inner};
-use crate::connection::open_reclaim::open_request;
 use crate::connection::rpc::Request;
 use crate::error::{Error, Result};
 use crate::namespace::validate_path;
@@ -46,10 +44,6 @@ use crate::tree_cache::LocalOpen;
 
 /// A vectored read fills small buffers from a single read of up to this many bytes.
 const COALESCED_BYTES_MAX: usize = 1 << 20;
-/// Maximum number of background closes. Beyond it, a close waits for its reply.
-const BACKGROUND_CLOSES_MAX: u32 = 64;
-/// Maximum attempts of a size query whose replies are reordered.
-const SIZE_ATTEMPTS: u32 = 4;
 
 /// An open file. Close it explicitly: a dropped file is closed in the background, and its errors
 /// are lost.
@@ -158,7 +152,7 @@ impl Client {
         };
         let lacks_claims = wants_claims && !is_coherent;
         let opened = inode.add_open(&handle, flags, is_coherent, &self.credentials, sent_at, now);
-        self.inner.accept_claim(&inode, &opened, &handle, sent_at);
+        self.inner.holders.accept_claim(&inode, &opened, &handle, sent_at);
         // Close-to-open consistency: state cached before this open may be stale.
         inode.maps.borrow_mut().invalidate();
         // A read at the end of a quarantined file must ask the server, which refuses it.
@@ -189,13 +183,13 @@ impl Client {
             writing: Cell::new(0),
         };
         if file.opened.capability.get().session != self.inner.session.id() {
-            Box::pin(self.inner.reopen_outdated(&file.inode)).await?;
+            Box::pin(self.inner.files.reopen_outdated(&file.inode)).await?;
         }
         if was_evicted_meanwhile || reordered {
             // The reply's size may be stale. Another open of the file may have sent a new size in
             // its close after the server replied to this open. Or the file may have been shortened
             // on the backing file system since the other reply.
-            self.inner.query_size(&file.inode).await?;
+            self.inner.files.query_size(&file.inode).await?;
         }
         if flags & libc::O_TRUNC != 0 && was_dirty {
             // The server truncated the data that it had. This client's earlier writes must be
@@ -423,9 +417,9 @@ impl File {
         if wanted.end > file.inode.size() {
             // Boxed to keep this future small: few calls need it.
             if file.needs_fresh_size() {
-                Box::pin(file.inner().query_size(&file.inode)).await?;
+                Box::pin(file.inner().files.query_size(&file.inode)).await?;
             } else {
-                Box::pin(file.inner().revalidate_size(&file.inode)).await?;
+                Box::pin(file.inner().files.revalidate_size(&file.inode)).await?;
             }
         }
         let len = loop {
@@ -575,7 +569,7 @@ impl File {
             }
             // Boxed to keep this future small, here and in `fsync`: few calls need it.
             hold = Box::pin(self.claim_append()).await?;
-            Box::pin(self.inner().append(&self.inode, datas, len)).await?
+            Box::pin(self.inner().writer.append(&self.inode, datas, len)).await?
         } else if is_gated {
             let len = self.inode.writable_len(offset, len)?;
             hold = self.claim_write(offset..offset + len as u64).await?;
@@ -587,7 +581,7 @@ impl File {
             let (mut at, mut left) = (offset, len);
             for data in datas {
                 let data = &data[..data.len().min(left)];
-                self.inner().write(&self.inode, at, data).await?;
+                self.inner().writer.write(&self.inode, at, data).await?;
                 at += data.len() as u64;
                 left -= data.len();
             }
@@ -634,7 +628,7 @@ impl File {
 
     /// Commits the file's buffered writes. Fails if a write was lost during the life of this open.
     async fn flush(&self) -> Result<()> {
-        let flushed = self.inner().flush(&self.inode).await;
+        let flushed = self.inner().writer.flush(&self.inode).await;
         self.opened.check().and(flushed)
     }
 
@@ -647,7 +641,7 @@ impl File {
         let mtime_ns = inode.committed_mtime();
         let may_write = inode.write_capability.get().rights.after_exchange().allows(Rights::WRITE);
         if (raise > 0 || !inode.name_is_durable.get()) && may_write {
-            Box::pin(inner.update_size(inode, raise, !inode.name_is_durable.get())).await?;
+            Box::pin(inner.files.update_size(inode, raise, !inode.name_is_durable.get())).await?;
             inode.name_is_durable.set(true);
             inode.mtime_acknowledged(mtime_ns);
         }
@@ -663,7 +657,7 @@ impl File {
         let Some(file) = self.unless_cached().await? else { return Ok(self.local_attributes()) };
         file.await_size().await?;
         let mut attributes = file.query_attributes().await?.unwrap_or(file.attributes);
-        let state = file.inner().query_size(&file.inode).await?;
+        let state = file.inner().files.query_size(&file.inode).await?;
         attributes.size = file.inode.size();
         let mtime_ns = file.inode.mtime_ns.get().max(state.mtime_ns);
         if mtime_ns != 0 {
@@ -748,37 +742,37 @@ impl Drop for File {
 }
 
 async fn close(inner: Rc<Inner>, inode: Rc<Inode>, opened: Rc<InodeOpen>) -> Result<()> {
-    let closed = end_open(inner.clone(), inode.clone(), opened).await;
+    let closed = end_open(&inner, &inode, opened).await;
     inner.release_locks_after_close(&inode).await;
     closed
 }
 
-async fn end_open(inner: Rc<Inner>, inode: Rc<Inode>, opened: Rc<InodeOpen>) -> Result<()> {
+async fn end_open(inner: &Inner, inode: &Rc<Inode>, opened: Rc<InodeOpen>) -> Result<()> {
     opened.closing.set(true);
-    if opened.flags & libc::O_ACCMODE == libc::O_RDONLY || opened.leaves_writes_to_another(&inode) {
+    if opened.flags & libc::O_ACCMODE == libc::O_RDONLY || opened.leaves_writes_to_another(inode) {
         inode.opens.borrow_mut().retain(|other| !Rc::ptr_eq(other, &opened));
-        inner.inodes.evict_if_unused(&inode);
-        let holder = inner.end_unused_reader(&inode);
-        close_in_background(inner, &inode, &opened, holder).await;
+        inner.inodes.evict_if_unused(inode);
+        let holder = inner.holders.end_unused_reader(inode);
+        inner.files.clone().close_in_background(inode, &opened, holder).await;
         return Ok(());
     }
-    let closing = Closing::begin(&inode, &opened);
-    closing.await_pages(&inner, &inode).await;
-    let closed = close_writer(&inner, &inode, &opened, &closing).await;
-    closing.finish(&inner, &inode, closed.is_ok());
+    let closing = Closing::begin(inode, &opened);
+    closing.await_pages(&inner.holders, inode).await;
+    let closed = close_writer(inner, inode, &opened, &closing).await;
+    closing.finish(&inner.holders, inode, closed.is_ok());
     opened.check().and(closed)
 }
 
 /// Writes the file back, and closes an open that may have written.
 async fn close_writer(
-    inner: &Rc<Inner>,
+    inner: &Inner,
     inode: &Rc<Inode>,
     opened: &Rc<InodeOpen>,
     closing: &Closing,
 ) -> Result<()> {
     let flushed = match closing.may_close_by_commit {
-        true => inner.flush_for_close(inode, opened).await,
-        false => inner.flush(inode).await.map(|()| false),
+        true => inner.writer.flush_for_close(inode, opened).await,
+        false => inner.writer.flush(inode).await.map(|()| false),
     };
     if matches!(flushed, Ok(true)) {
         inode.name_is_durable.set(true);
@@ -811,7 +805,8 @@ async fn close_writer(
         let request = Request::new(Kind::FileClose, body);
         sent_at = inner.rt().now();
         match inner.rpc.call(inner.rpc.record_partition(inode.fid), &request).await {
-            Err(error) if inner.renew_capability(&error, inode, capability.session).await => {}
+            Err(error) if inner.files.renew_capability(&error, inode, capability.session).await => {
+            }
             sent => break sent,
         }
     };
@@ -819,7 +814,7 @@ async fn close_writer(
     inner.inodes.evict_if_unused(inode);
     if sent.is_err() {
         // The close failed, but the server should still release the open.
-        close_in_background(inner.clone(), inode, opened, 0).await;
+        inner.files.clone().close_in_background(inode, opened, 0).await;
     }
     flushed?;
     match sent {
@@ -841,34 +836,6 @@ async fn close_writer(
     }
 }
 
-/// Closes an open that has no size or mtime to send, without waiting for the reply. If the request
-/// is lost, the open ends with the session. The holder `ends_holder` ends too, unless that is 0.
-pub(crate) async fn close_in_background(
-    inner: Rc<Inner>,
-    inode: &Inode,
-    opened: &InodeOpen,
-    ends_holder: u64,
-) {
-    let fid = inode.fid;
-    let request = open_request(inode, opened, Kind::FileClose, ends_holder);
-    let in_flight = inner.background_closes.replace(inner.background_closes.get() + 1);
-    let rt = inner.rt().clone();
-    let mut sent = bb_runtime::boxed(|| async move {
-        if let Err(error) = inner.rpc.call(inner.rpc.record_partition(fid), &request).await {
-            tracing::debug!(%fid, %error, "background close failed");
-        }
-        inner.background_closes.set(inner.background_closes.get() - 1);
-    });
-    if in_flight >= BACKGROUND_CLOSES_MAX {
-        return sent.await;
-    }
-    // Send the request now: the caller may not drive the executor again for a while.
-    let begun = poll_fn(|context| Poll::Ready(sent.as_mut().poll(context)));
-    if begun.await.is_pending() {
-        rt.spawn_boxed(sent);
-    }
-}
-
 /// Fills buffers one after the other.
 fn scatter(mut bytes: &[u8], outs: &mut [&mut [u8]]) {
     for out in outs {
@@ -883,75 +850,5 @@ fn checked(offset: u64, len: usize) -> Result<Range<u64>> {
     match offset.checked_add(len as u64) {
         Some(end) if i64::try_from(end).is_ok() => Ok(offset..end),
         _ => Err(Error::errno_of(libc::EFBIG, "range exceeds the maximum file offset")),
-    }
-}
-
-impl Inner {
-    /// Queries the size and truncate epoch. Retries if a different reply arrived meanwhile, because
-    /// either one may be the older.
-    pub async fn query_size(self: &Rc<Self>, inode: &Rc<Inode>) -> Result<FileState> {
-        let mut attempt = 0;
-        loop {
-            let body = FileStat { fid: inode.fid.into(), ..FileStat::default() };
-            let request = Request::new(Kind::FileStat, meta::encode(&body));
-            let sent_at = self.rt().now();
-            let reply = self.rpc.call(self.rpc.record_partition(inode.fid), &request).await?;
-            let state: FileState = meta::decode(&reply.body)?;
-            inode.size_requested_at.set(sent_at);
-            let reordered = sent_at < inode.size_updated_at.get()
-                && state.size != inode.size_acknowledged.get();
-            if state.known {
-                inode.apply_state(&state, sent_at, self.rt().now());
-            }
-            attempt += 1;
-            if !reordered || attempt == SIZE_ATTEMPTS {
-                return Ok(state);
-            }
-        }
-    }
-
-    /// Queries the size if the cached one is older than `map_age_max`.
-    pub async fn revalidate_size(self: &Rc<Self>, inode: &Rc<Inode>) -> Result<()> {
-        let requested_at = inode.size_requested_at.get();
-        if requested_at == Instant::ZERO
-            || self.rt().now().since(requested_at) >= self.options.map_age_max
-        {
-            self.query_size(inode).await?;
-        }
-        Ok(())
-    }
-
-    /// Raises the size, or makes the name durable.
-    pub async fn update_size(
-        self: &Rc<Self>,
-        inode: &Rc<Inode>,
-        size: u64,
-        durable_name: bool,
-    ) -> Result<FileState> {
-        loop {
-            let capability = inode.write_capability.get();
-            let body = meta::encode(&FileSize {
-                capability: (&capability).into(),
-                epoch: inode.epoch.get().0,
-                size,
-                append: 0,
-                durable_name,
-                // Tells a restarted server that the file is open here.
-                open_id: inode.opens.borrow().first().map_or(0, |open| open.open_id.get()),
-                mtime_ns: inode.mtime_ns.get(),
-                ends_holder: 0,
-            });
-            let request = Request::new(Kind::FileSize, body);
-            let sent_at = self.rt().now();
-            match self.rpc.call(self.rpc.record_partition(inode.fid), &request).await {
-                Ok(reply) => {
-                    let state: FileState = meta::decode(&reply.body)?;
-                    inode.apply_state(&state, sent_at, self.rt().now());
-                    return Ok(state);
-                }
-                Err(error) if self.renew_capability(&error, inode, capability.session).await => {}
-                Err(error) => return Err(error),
-            }
-        }
     }
 }

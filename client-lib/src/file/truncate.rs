@@ -98,7 +98,10 @@ impl File {
                     return Ok(());
                 }
                 Err(error)
-                    if inner.renew_capability(&error, &self.inode, capability.session).await => {}
+                    if inner
+                        .files
+                        .renew_capability(&error, &self.inode, capability.session)
+                        .await => {}
                 Err(error) => return Err(error),
             }
         }

@@ -129,11 +129,12 @@ impl Inner {
                     if !holds {
                         break (LockReply::default(), capability.session);
                     }
-                    if !self.renew_capability(&error, &inode, capability.session).await {
+                    if !self.files.renew_capability(&error, &inode, capability.session).await {
                         return Err(lose(locks, owner));
                     }
                 }
-                Err(error) if self.renew_capability(&error, &inode, capability.session).await => {}
+                Err(error)
+                    if self.files.renew_capability(&error, &inode, capability.session).await => {}
                 Err(error) => return Err(error),
             }
         };

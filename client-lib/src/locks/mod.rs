@@ -196,7 +196,10 @@ impl File {
             let request = Request { server_wait: wait, ..Request::new(Kind::TestLock, body) };
             match inner.rpc.call(inner.rpc.record_partition(self.fid()), &request).await {
                 Err(error)
-                    if inner.renew_capability(&error, &self.inode, capability.session).await => {}
+                    if inner
+                        .files
+                        .renew_capability(&error, &self.inode, capability.session)
+                        .await => {}
                 reply => return Ok(meta::decode(&reply?.body)?),
             }
         }
@@ -205,7 +208,7 @@ impl File {
     /// A failed write must not keep the lock. Its error stays for fsync and close.
     async fn write_back_for_unlock(&self) {
         if self.inode.has_unsent_writes()
-            && let Err(error) = self.client.inner.write_back(&self.inode, false).await
+            && let Err(error) = self.client.inner.writer.write_back(&self.inode, false).await
         {
             self.inode.fail(error);
         }

@@ -81,7 +81,7 @@ impl Client {
         };
         let inode = self.inner.inodes.borrow().get(&fid).cloned();
         match inode.filter(|inode| inode.has_unsent_writes()) {
-            Some(inode) => self.inner.write_back(&inode, false).await,
+            Some(inode) => self.inner.writer.write_back(&inode, false).await,
             None => Ok(()),
         }
     }

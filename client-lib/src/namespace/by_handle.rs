@@ -131,7 +131,7 @@ impl File {
         let granted = granted.filter(|granted| granted.rights.allows(Rights::WRITE));
         let granted = granted.ok_or_else(|| missing("write capability"))?;
         // The reply to a reopen that is in flight would bring the earlier rights back.
-        let _no_reopen = inner.recovering.acquire(1).await;
+        let _no_reopen = inner.files.pause_recovery().await;
         if granted.session == inner.session.id() {
             self.opened.capability.set(granted);
             self.inode.write_capability.set(granted);
@@ -162,7 +162,7 @@ impl File {
             return Ok(self.local_attributes().size);
         };
         file.await_size().await?;
-        file.client.inner.query_size(&file.inode).await?;
+        file.client.inner.files.query_size(&file.inode).await?;
         Ok(file.inode.size())
     }
 }

@@ -9,7 +9,6 @@ pub(crate) mod open_ahead;
 mod parents;
 pub(crate) mod place;
 pub(crate) mod removed;
-pub(crate) mod reopen;
 pub(crate) mod sender;
 pub(crate) mod temporary;
 
@@ -17,13 +16,13 @@ use std::rc::Rc;
 
 use bb_proto::activity::Timed;
 use bb_proto::meta::{
-    self, Attributes, DirEntry, NamespaceOp, NamespaceReply, OpChown, OpMode, OpPath, OpReaddir,
+    Attributes, DirEntry, NamespaceOp, NamespaceReply, OpChown, OpMode, OpPath, OpReaddir,
     OpRename, OpTimes, Space,
 };
 use bb_proto::{Capability, Fid};
 
 use self::place::Place;
-use crate::client::{Client, Inner};
+use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::file::inode::Inode;
 
@@ -132,7 +131,8 @@ impl Client {
         let mut op = NamespaceOp::Stat(op);
         self.meter.count_namespace(&op);
         Box::pin(self.admit_op(&mut op)).await?;
-        let request = self.inner.send_namespace_op(&self.credentials, op, ReplyDetail::Attributes);
+        let request =
+            self.inner.files.send_namespace_op(&self.credentials, op, ReplyDetail::Attributes);
         self.meter.time(Timed::Metadata, std::pin::pin!(request)).await
     }
 
@@ -294,39 +294,10 @@ impl Client {
         let same = |n: &&Rc<Inode>| *n.path.borrow() == path;
         let inode = self.inner.inodes.borrow().values().find(same).cloned();
         if let Some(inode) = inode {
-            self.inner.flush(&inode).await?;
+            self.inner.writer.flush(&inode).await?;
             // Treat the write time as sent.
             inode.mtime_ns.set(0);
         }
         Ok(())
-    }
-}
-
-impl Inner {
-    /// Sends a namespace operation, even if a cached tree has the answer.
-    pub async fn send_namespace_op(
-        self: &Rc<Self>,
-        credentials: &meta::Credentials,
-        op: NamespaceOp,
-        detail: ReplyDetail,
-    ) -> Result<NamespaceReply> {
-        self.send_with(credentials, &|| op.clone(), detail, Tracking::default()).await
-    }
-
-    /// Sends the operation that `op` builds, once for each session that it takes.
-    pub async fn send_with(
-        self: &Rc<Self>,
-        credentials: &meta::Credentials,
-        op: &impl Fn() -> NamespaceOp,
-        detail: ReplyDetail,
-        tracking: Tracking,
-    ) -> Result<NamespaceReply> {
-        loop {
-            let session = self.session.id();
-            match self.namespace.send_once(credentials, op(), detail, tracking).await {
-                Err(error) if self.recover_session(&error, session).await => {}
-                result => return result,
-            }
-        }
     }
 }

@@ -95,7 +95,9 @@ impl Inner {
             let request = Request::new(Kind::Lookup, meta::encode(&body));
             let reply = match self.rpc.call(partition, &request).await {
                 Ok(reply) => reply,
-                Err(error) if self.renew_capability(&error, inode, capability.session).await => {
+                Err(error)
+                    if self.files.renew_capability(&error, inode, capability.session).await =>
+                {
                     continue;
                 }
                 Err(error) => return Err(error),

@@ -214,7 +214,7 @@ impl Inner {
             }
             if file.needs_fresh_size() && plans.last().is_some_and(|last| !last.is_buffered()) {
                 // Ask before the fetch, which would overwrite `out` beyond a new end of the file.
-                Box::pin(self.query_size(inode)).await?;
+                Box::pin(self.files.query_size(inode)).await?;
                 if inode.size() < range.end {
                     return Ok(());
                 }
@@ -245,7 +245,7 @@ impl Inner {
             last = last.or(plans.pop());
             match fetched {
                 Ok(()) if out.last() == Some(&0) && self.may_be_cut_off(file, last.as_ref()) => {
-                    return Box::pin(self.query_size(inode)).await.map(drop);
+                    return Box::pin(self.files.query_size(inode)).await.map(drop);
                 }
                 Ok(()) => break,
                 Err(FetchError::Stale { extents, has_the_rest }) => {
@@ -260,7 +260,9 @@ impl Inner {
                     retries.note_stale(extents);
                 }
                 Err(FetchError::Session(used, error)) => {
-                    if !retries.may_renew() || !self.renew_capability(&error, inode, used).await {
+                    if !retries.may_renew()
+                        || !self.files.renew_capability(&error, inode, used).await
+                    {
                         return Err(error);
                     }
                     last = None;

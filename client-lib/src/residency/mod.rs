@@ -105,7 +105,8 @@ async fn start(
                 inode.maps.borrow_mut().invalidate();
                 return Ok(OpId(state.op));
             }
-            Err(error) if inner.renew_capability(&error, inode, capability.session).await => {}
+            Err(error) if inner.files.renew_capability(&error, inode, capability.session).await => {
+            }
             Err(error) => return Err(error),
         }
     }
@@ -171,7 +172,7 @@ impl File {
         // Overwriting an out-of-band change counts as a write.
         if spec.force == FORCE_BUFFER
             && file.opened.is_deferred()
-            && file.client.inner.query_size(&file.inode).await?.conflict
+            && file.client.inner.files.query_size(&file.inode).await?.conflict
         {
             file.begin_write().await?;
         }
@@ -182,7 +183,7 @@ impl File {
             (file.client.clone(), file.inode.clone(), file.opened.clone());
         let id = Rc::new(Cell::new(start(&client, &inode, &opened, spec).await?));
         if spec.discards() {
-            file.client.inner.query_size(&file.inode).await?;
+            file.client.inner.files.query_size(&file.inode).await?;
         }
         let remainder = spec.remainder();
         Ok(Operation { client, inode, opened, remainder, id, cancelled: Rc::default() })

@@ -140,7 +140,7 @@ impl Client {
         drop(state);
         let home = inner.rpc.record_partition(found.handle.fid.into());
         let room = inner.options.inline_bytes_max.min(DEFERRED_BYTES_MAX)
-            * usize::from(inner.accepts_inline(home));
+            * usize::from(inner.groups.accepts_inline(home));
         let handle = FileHandle {
             capability: spare.capability.clone(),
             bfs_handle: Some(found.handle.bfs_handle.clone()),
@@ -161,7 +161,7 @@ impl Client {
         let local =
             LocalOpen::new(&file, (cache, tree, id), entry.handle.clone(), pinned, Some(deferred));
         let (waiting, rt) = (Rc::downgrade(&local), inner.rt().clone());
-        let delay = if inner.cuts.outlives_programs.get() { DELAY } else { LOG_DELAY };
+        let delay = if inner.writer.outlives_programs() { DELAY } else { LOG_DELAY };
         inner.rt().spawn(async move {
             rt.sleep(delay).await;
             if let Some(local) = waiting.upgrade().filter(|local| local.is_uncreated()) {
@@ -277,6 +277,7 @@ impl LocalOpen {
             OwnChange::begin(&self.cache, self.tree, keys(step, self.handle.fid())[..2].to_vec());
         let tracking = Tracking { holder: self.cache.lock().id, ..Tracking::default() };
         let result = inner
+            .files
             .send_with(&client.credentials, &op, ReplyDetail::EntryAndXattrNames, tracking)
             .await;
         let is_written =
@@ -305,7 +306,7 @@ impl LocalOpen {
             client.open_uncounted(path, self.flags & !libc::O_TRUNC, async || Ok(reply)).await?;
         if needs_data {
             // The write was counted when the application made it.
-            inner.write(&file.inode, 0, &pinned.data).await?;
+            inner.writer.write(&file.inode, 0, &pinned.data).await?;
             file.write_back().await?;
         }
         self.set_registered(Some(file));

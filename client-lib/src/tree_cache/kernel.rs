@@ -138,7 +138,8 @@ impl Inner {
             return Ok(());
         };
         let op = NamespaceOp::Lookup(OpPath { path, no_follow: true });
-        let has_moved = match Box::pin(self.send_namespace_op(caller, op, ReplyDetail::Entry)).await
+        let has_moved = match Box::pin(self.files.send_namespace_op(caller, op, ReplyDetail::Entry))
+            .await
         {
             Ok(reply) => reply.entry.is_none_or(|entry| Fid::from(entry.handle.fid) != directory),
             Err(error) if error.errno() == libc::ETIMEDOUT => return Err(error),

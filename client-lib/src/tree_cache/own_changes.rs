@@ -241,7 +241,7 @@ impl Inner {
         {
             return result;
         }
-        self.send_namespace_op(resolver.caller, op, detail).await
+        self.files.send_namespace_op(resolver.caller, op, detail).await
     }
 
     async fn try_tracked(
@@ -313,7 +313,7 @@ impl Inner {
             if !resolver.registers {
                 resolver.settle(tree, &keys, false).await;
             }
-            return self.send_with(caller, &|| op.clone(), detail, tracking).await;
+            return self.files.send_with(caller, &|| op.clone(), detail, tracking).await;
         }
         if let [(directory, name)] = subjects
             && name.is_empty()
@@ -348,7 +348,7 @@ impl Inner {
         let is_mkdir = matches!(plain, Op::Mkdir(_)) && detail == ReplyDetail::Attributes;
         let detail = if is_mkdir { ReplyDetail::Entry } else { detail };
         let (result, began) =
-            (self.send_with(caller, &|| op.clone(), detail, tracking).await, change.began);
+            (self.files.send_with(caller, &|| op.clone(), detail, tracking).await, change.began);
         let partitions = self.rpc.map().partition_count();
         change.end(&result, |state, reply, is_alone| {
             subjects.iter().for_each(|(fid, _)| state.note_detail(tree, *fid, reply, partitions));

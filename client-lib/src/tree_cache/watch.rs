@@ -153,7 +153,7 @@ impl Inner {
 
     /// Returns the claims and leases, and closes the session, which ends all opens.
     pub(crate) async fn end_session(self: &Rc<Self>) {
-        Box::pin(self.release_claims()).await;
+        Box::pin(self.holders.release_claims()).await;
         self.trees.opens.clear();
         self.return_leases().await;
         self.session.close().await;
@@ -165,7 +165,7 @@ impl Client {
     /// [`Self::disconnect`]. Changes would otherwise wait until they expire. Open files stay usable,
     /// and a later call takes a new lease.
     pub async fn return_leases(&self) {
-        Box::pin(self.inner.release_claims()).await;
+        Box::pin(self.inner.holders.release_claims()).await;
         self.inner.return_leases().await;
     }
 }

@@ -15,8 +15,8 @@ use bb_runtime::sync::Semaphore;
 use bb_runtime::{Buf, BufMut, Instant};
 use futures_util::future::join_all;
 
+use super::Writer;
 use super::store::StoreError;
-use crate::client::Inner;
 use crate::connection::rpc::Request;
 use crate::error::{Error, Result};
 use crate::file::copy::copy;
@@ -37,7 +37,7 @@ struct StoredPart {
 
 /// One append call.
 struct Append<'a> {
-    inner: &'a Rc<Inner>,
+    writer: &'a Rc<Writer>,
     inode: &'a Rc<Inode>,
     datas: &'a [&'a [u8]],
     len: usize,
@@ -46,7 +46,7 @@ struct Append<'a> {
     deadline: Instant,
 }
 
-impl Inner {
+impl Writer {
     /// Appends the `len` bytes of `datas`, or as many as the maximum file size allows, and returns
     /// their number.
     pub async fn append(
@@ -61,7 +61,7 @@ impl Inner {
             self.flush(inode).await?;
         }
         let deadline = self.rpc.deadline();
-        let mut append = Append { inner: self, inode, datas, len, done: 0, deadline };
+        let mut append = Append { writer: self, inode, datas, len, done: 0, deadline };
         match append.run().await {
             Err(error) if append.done == 0 || error.errno() != libc::EFBIG => Err(error),
             _ => Ok(append.done),
@@ -71,7 +71,7 @@ impl Inner {
 
 impl Append<'_> {
     async fn run(&mut self) -> Result<()> {
-        let (inner, inode) = (self.inner, self.inode);
+        let (writer, inode) = (self.writer, self.inode);
         let (mut ahead, mut declined) = (VecDeque::new(), 0);
         while self.done < self.len {
             let end = self.known_end().await?;
@@ -85,7 +85,7 @@ impl Append<'_> {
                 _ => self.store(self.done, len, home).await?,
             };
             if self.commit(&part, end).await? {
-                (self.done, self.deadline, declined) = (self.done + len, inner.rpc.deadline(), 0);
+                (self.done, self.deadline, declined) = (self.done + len, writer.rpc.deadline(), 0);
                 if len < APPEND_BYTES_MAX {
                     // The call or the file ends here.
                     break;
@@ -95,7 +95,7 @@ impl Append<'_> {
             // The first refusal is routine: another client has filled the region.
             if declined > 0 {
                 let cause = Cause::Repeating("an append was declined, and is being stored again");
-                self.wait(cause, declined - 1, inner.rpc.timed_out()).await?;
+                self.wait(cause, declined - 1, writer.rpc.timed_out()).await?;
             }
             declined += 1;
         }
@@ -104,25 +104,25 @@ impl Append<'_> {
 
     /// The end of the file as this client knows it.
     async fn known_end(&self) -> Result<u64> {
-        let (inner, inode) = (self.inner, self.inode);
+        let (writer, inode) = (self.writer, self.inode);
         if inode.region_of(inode.size()) != inode.region_of(inode.size_acknowledged.get()) {
             // A region accepts appends only after the size has reached it.
-            inner.update_size(inode, inode.unacked_end.get(), false).await?;
+            writer.files.update_size(inode, inode.unacked_end.get(), false).await?;
         } else if inode.size() + self.len as u64 > inode.size_max.get() {
             // The file may have been truncated since.
-            inner.query_size(inode).await?;
+            writer.files.query_size(inode).await?;
         }
         Ok(inode.size())
     }
 
     fn partition_at(&self, offset: u64) -> PartitionId {
-        let partitions = self.inner.rpc.map().partition_count();
+        let partitions = self.writer.rpc.map().partition_count();
         partition_of(self.inode.fid, self.inode.region_of(offset), partitions)
     }
 
     /// Waits before a retry, or fails with `error` after the deadline.
     async fn wait(&self, cause: Cause<'_>, attempt: u32, error: Error) -> Result<()> {
-        let rpc = &self.inner.rpc;
+        let rpc = &self.writer.rpc;
         if rpc.is_overdue(self.deadline) {
             return Err(error);
         }
@@ -143,49 +143,50 @@ impl Append<'_> {
 
     /// Makes a group of the `len` bytes at `start` of the data.
     async fn store(&self, start: usize, len: usize, home: PartitionId) -> Result<StoredPart> {
-        let (inner, inode) = (self.inner, self.inode);
+        let (writer, inode) = (self.writer, self.inode);
         loop {
-            inner.writable(inode).await?;
+            writer.files.writable(inode).await?;
             let capability = inode.write_capability.get();
-            let pg = inner.session.next_pg_id(home).for_append();
-            if len <= inner.options.inline_bytes_max && inner.accepts_inline(home) {
-                let mut buffer = inner.io.take_buffers(&[len]).await.remove(0);
+            let pg = writer.session.next_pg_id(home).for_append();
+            if len <= writer.options.inline_bytes_max && writer.groups.accepts_inline(home) {
+                let mut buffer = writer.io.take_buffers(&[len]).await.remove(0);
                 buffer.set_len(len);
                 let bytes = self.fill(buffer, start, len);
                 let body = PgBody::Inline { len: small(len), crc: crc32c(&bytes) };
                 let descriptor = PgDescriptor { pg, body };
                 return Ok(StoredPart { descriptor, payload: vec![bytes], capability, len });
             }
-            let bytes = inner.options.write_back_bytes.min(len as u64);
-            let _permit = match inner.buffers.write_budget().try_acquire(bytes) {
+            let bytes = writer.options.write_back_bytes.min(len as u64);
+            let _permit = match writer.buffers.write_budget().try_acquire(bytes) {
                 Some(permit) => permit,
-                None => inner.sealing_until(inner.buffers.write_budget().acquire(bytes)).await,
+                None => writer.sealing_until(writer.buffers.write_budget().acquire(bytes)).await,
             };
             let sealed = self.encode(start, len).await?;
-            let error = match Box::pin(inner.put_sealed(inode, &sealed, pg, self.deadline)).await {
-                Ok(descriptor) => {
-                    return Ok(StoredPart { descriptor, payload: Vec::new(), capability, len });
-                }
-                Err(StoreError::Failed(error, _)) => return Err(error),
-                Err(StoreError::Smaller(error)) => error,
-                Err(StoreError::Rewrite | StoreError::UseBlocks) => inner.rpc.timed_out(),
-            };
+            let error =
+                match Box::pin(writer.groups.put_sealed(inode, &sealed, pg, self.deadline)).await {
+                    Ok(descriptor) => {
+                        return Ok(StoredPart { descriptor, payload: Vec::new(), capability, len });
+                    }
+                    Err(StoreError::Failed(error, _)) => return Err(error),
+                    Err(StoreError::Smaller(error)) => error,
+                    Err(StoreError::Rewrite | StoreError::UseBlocks) => writer.rpc.timed_out(),
+                };
             self.wait(Cause::Repeating("an append is being stored again"), 0, error).await?;
         }
     }
 
     async fn encode(&self, start: usize, len: usize) -> Result<Sealed> {
-        let inner = self.inner;
+        let writer = self.writer;
         let geometry = loop {
-            match inner.geometry() {
+            match writer.groups.geometry() {
                 Some(geometry) => break geometry,
-                None => inner.wait_for_devices().await?,
+                None => writer.groups.wait_for_devices().await?,
             }
         };
-        let layout = PgLayout::fit(geometry, len, inner.rpc.chunk_size().log2_for(len, 1))
-            .with_codec(inner.rpc.map().codec);
+        let layout = PgLayout::fit(geometry, len, writer.rpc.chunk_size().log2_for(len, 1))
+            .with_codec(writer.rpc.map().codec);
         let block_bytes = layout.block_bytes();
-        let mut blocks = inner.io.take_buffers(&vec![block_bytes; layout.geometry.total()]).await;
+        let mut blocks = writer.io.take_buffers(&vec![block_bytes; layout.geometry.total()]).await;
         let parity = blocks.split_off(layout.geometry.data());
         let data = blocks.into_iter().enumerate().map(|(index, block)| {
             let before = len.min(index * block_bytes);
@@ -218,18 +219,18 @@ impl Append<'_> {
     /// Has a part committed at `end` or later in that region. Returns false if its group is not
     /// in the file and never will be.
     async fn commit(&self, part: &StoredPart, end: u64) -> Result<bool> {
-        let (inner, inode, pg) = (self.inner, self.inode, part.descriptor.pg);
-        let mtime_ns = inner.rt().wall().0;
+        let (writer, inode, pg) = (self.writer, self.inode, part.descriptor.pg);
+        let mtime_ns = writer.rpc.rt().wall().0;
         let epoch = inode.epoch.get();
         let request = part.request(epoch, end, mtime_ns);
         let (mut attempt, mut is_repeated) = (0, false);
         loop {
-            let sent_at = inner.rt().now();
+            let sent_at = writer.rpc.rt().now();
             let next = |is_retry: bool| {
                 is_repeated |= is_retry;
                 request.clone()
             };
-            let error = match inner.rpc.call_with(pg.home, next).await {
+            let error = match writer.rpc.call_with(pg.home, next).await {
                 Ok(reply) => {
                     let reply: AppendReply = meta::decode(&reply.body)?;
                     self.note_end(&reply, sent_at);
@@ -239,14 +240,17 @@ impl Append<'_> {
             };
             match &error {
                 Error::NoSpace if !part.payload.is_empty() => {
-                    inner.mark_inline_full(pg.home);
+                    writer.groups.mark_inline_full(pg.home);
                     return Ok(false);
                 }
-                Error::NoSpace if inner.rt().now() < inner.space_deadline(self.deadline) => {}
+                Error::NoSpace
+                    if writer.rpc.rt().now() < writer.groups.space_deadline(self.deadline) => {}
                 // Corrupt: the inline data was corrupted in transit.
                 error if error.is(Code::SlotAhead) || error.is(Code::Corrupt) => {}
-                error if error.is(Code::StaleFile) && inner.reopen_after_restart(inode).await => {}
-                error if inner.recover_session(error, pg.session).await => {
+                error
+                    if error.is(Code::StaleFile)
+                        && writer.files.reopen_after_restart(inode).await => {}
+                error if writer.files.recover_session(error, pg.session).await => {
                     return match is_repeated {
                         true => Box::pin(self.resolve_in_doubt(part, end, epoch, mtime_ns)).await,
                         false => Ok(false),
@@ -269,7 +273,7 @@ impl Append<'_> {
     ) -> Result<bool> {
         let inode = self.inode;
         let pg = part.descriptor.pg;
-        if !self.inner.cancel(pg.home, pg, &part.capability).await? {
+        if !self.writer.groups.cancel(pg.home, pg, &part.capability).await? {
             return Ok(false);
         }
         // The part begins at `end` or later.
@@ -289,7 +293,7 @@ impl Append<'_> {
     fn note_end(&self, reply: &AppendReply, sent_at: Instant) {
         let (inode, epoch) = (self.inode, TruncateEpoch(reply.epoch));
         let state = FileState { epoch: reply.epoch, size: reply.size, ..FileState::default() };
-        inode.apply_state(&state, sent_at, self.inner.rt().now());
+        inode.apply_state(&state, sent_at, self.writer.rpc.rt().now());
         inode.size_max.set(reply.size_max.min(i64::MAX.cast_unsigned()));
         inode.maps.borrow_mut().invalidate();
         if epoch == inode.epoch.get() {
@@ -305,11 +309,11 @@ impl Append<'_> {
         mtime_ns: i64,
         is_repeated: bool,
     ) -> Result<bool> {
-        let (inner, inode) = (self.inner, self.inode);
+        let (writer, inode) = (self.writer, self.inode);
         match outcome {
             // A pending mtime is older, and must not replace that of the append.
             AppendOutcome::Done
-                if home != inner.rpc.record_partition(inode.fid) || inode.mtime_ns.get() != 0 =>
+                if home != writer.rpc.record_partition(inode.fid) || inode.mtime_ns.get() != 0 =>
             {
                 inode.mtime_ns.set(mtime_ns.max(inode.mtime_ns.get()));
             }
@@ -317,7 +321,7 @@ impl Append<'_> {
             _ => {}
         }
         if inode.has_unsent_writes() {
-            inner.plan_write_back(inode);
+            writer.plan_write_back(inode);
         }
         Ok(outcome == AppendOutcome::Done)
     }

@@ -12,9 +12,9 @@ use std::time::Duration;
 use bb_proto::TruncateEpoch;
 use bb_runtime::{Instant, Rt};
 
-use crate::client::{Client, Inner};
+use super::Writer;
+use crate::client::Client;
 use crate::error::Result;
-use crate::file::close_in_background;
 use crate::file::inode::{Inode, SealedGroup};
 
 /// The interval between two cuts.
@@ -50,12 +50,11 @@ pub(crate) struct CutState {
 
 /// The state that all files of a client share.
 #[derive(Default)]
-pub(crate) struct Cuts {
+pub(super) struct Cuts {
     has_task: Cell<bool>,
     /// Numbers the writes to all files.
     writes: Cell<u64>,
-    /// See [`Client::set_outlives_programs`].
-    pub outlives_programs: Cell<bool>,
+    outlives_programs: Cell<bool>,
 }
 
 impl Client {
@@ -63,7 +62,7 @@ impl Client {
     /// then sends their logs no earlier than other data, and in any order.
     #[doc(hidden)]
     pub fn set_outlives_programs(&self) {
-        self.inner.cuts.outlives_programs.set(true);
+        self.inner.writer.cuts.outlives_programs.set(true);
     }
 }
 
@@ -137,7 +136,12 @@ impl Inode {
     }
 }
 
-impl Inner {
+impl Writer {
+    /// See [`Client::set_outlives_programs`].
+    pub fn outlives_programs(&self) -> bool {
+        self.cuts.outlives_programs.get()
+    }
+
     /// Makes sure that the write that is being buffered is sent without a further call.
     pub(super) fn plan_write_back(self: &Rc<Self>, inode: &Inode) {
         let number = self.cuts.writes.get() + 1;
@@ -147,14 +151,14 @@ impl Inner {
             inode.cut_state().first_write.set(number);
         }
         if !self.cuts.has_task.replace(true) {
-            self.rt().spawn(make_cuts(Rc::downgrade(self), self.rt().clone()));
+            self.rpc.rt().spawn(make_cuts(Rc::downgrade(self), self.rpc.rt().clone()));
         }
     }
 
     /// Seals the buffered writes of these files, and commits them.
     async fn cut(self: &Rc<Self>, files: &[Rc<Inode>]) {
         let mut parts: Vec<Part> = files.iter().map(Part::of).collect();
-        let is_ordered = !self.cuts.outlives_programs.get();
+        let is_ordered = !self.outlives_programs();
         // A bulk writer keeps its full groups, unless a later write to another file is cut.
         let newest = parts.iter().filter(|part| is_ordered && !part.is_bulk && part.bytes > 0);
         let newest = newest.map(|part| part.last).max().unwrap_or(0);
@@ -177,7 +181,7 @@ impl Inner {
             self.start_sending(inode, seals);
         }
         if newest > 0 && parts.len() > 1 {
-            let deadline = self.rt().now() + ORDER_WAIT_MAX;
+            let deadline = self.rpc.rt().now() + ORDER_WAIT_MAX;
             for (inode, groups) in sealed {
                 inode.release_commits();
                 self.await_commits(inode, &groups, deadline).await;
@@ -190,14 +194,14 @@ impl Inner {
     async fn await_commits(&self, inode: &Inode, groups: &[Rc<SealedGroup>], deadline: Instant) {
         loop {
             let progress = inode.progress.notified();
-            let now = self.rt().now();
+            let now = self.rpc.rt().now();
             if now >= deadline
                 || groups.iter().all(|group| group.resolved.get() || group.failed.get())
             {
                 return;
             }
             // The next iteration notices the deadline.
-            let _ = self.rt().timeout(deadline.since(now), progress).await;
+            let _ = self.rpc.rt().timeout(deadline.since(now), progress).await;
         }
     }
 
@@ -210,19 +214,19 @@ impl Inner {
         }
         let end = if is_all_sealed { Some(now) } else { before };
         let end = end.filter(|(epoch, _)| *epoch == now.0).map_or(0, |(_, end)| end);
-        let inner = self.clone();
+        let writer = self.clone();
         let inode = inode.clone();
-        self.rt().spawn(async move {
+        self.rpc.rt().spawn(async move {
             // A truncate may have come first.
             if inode.epoch.get() == now.0 {
-                let _ = inner.send_sealed(&inode, end).await;
+                let _ = writer.send_sealed(&inode, end).await;
             }
             inode.background.has_task.set(false);
         });
     }
 
     /// Waits for the sealed groups, and then raises the size to `end`.
-    pub async fn send_sealed(self: &Rc<Self>, inode: &Rc<Inode>, end: u64) -> Result<()> {
+    pub async fn send_sealed(&self, inode: &Rc<Inode>, end: u64) -> Result<()> {
         let epoch = inode.epoch.get();
         self.wait_for_sealed(inode).await?;
         // A size that included later writes would show their place as zeros.
@@ -236,14 +240,14 @@ impl Inner {
         }
         inode.background.is_sending.set(true);
         let mtime_ns = inode.committed_mtime();
-        let sent = self.update_size(inode, end, false).await;
+        let sent = self.files.update_size(inode, end, false).await;
         if sent.is_ok() {
             inode.mtime_acknowledged(mtime_ns);
         }
         // The request names an open, and revives it if a close has overtaken the request.
         for opened in &opens {
             if !inode.opens.borrow().iter().any(|open| Rc::ptr_eq(open, opened)) {
-                close_in_background(self.clone(), inode, opened, 0).await;
+                self.files.clone().close_in_background(inode, opened, 0).await;
             }
         }
         inode.background.is_sending.set(false);
@@ -253,35 +257,35 @@ impl Inner {
 }
 
 /// Makes cuts until no file has unsent writes.
-async fn make_cuts(client: Weak<Inner>, rt: Rt) {
+async fn make_cuts(writer: Weak<Writer>, rt: Rt) {
     let mut due = rt.now() + INTERVAL;
     let mut seen_writes = 0;
     // The number of writes at the last look for a log.
     let mut examined_writes = 0;
     loop {
-        let Some(is_ordered) = client.upgrade().map(|inner| !inner.cuts.outlives_programs.get())
-        else {
+        let Some(is_ordered) = writer.upgrade().map(|writer| !writer.outlives_programs()) else {
             return;
         };
         rt.sleep(if is_ordered { PAUSE } else { INTERVAL }).await;
-        let Some(inner) = client.upgrade() else { return };
-        let writes = inner.cuts.writes.get();
+        let Some(writer) = writer.upgrade() else { return };
+        debug_assert!(writer.cuts.has_task.get(), "one task makes the cuts");
+        let writes = writer.cuts.writes.get();
         let has_paused = std::mem::replace(&mut seen_writes, writes) == writes;
         let is_due = rt.now() >= due;
         let is_new_pause = has_paused && std::mem::replace(&mut examined_writes, writes) != writes;
         if !is_due && !is_new_pause {
             continue;
         }
-        let files = inner
+        let files = writer
             .inodes
             .select(|inode| inode.has_unsent_writes() && !inode.opens.borrow().is_empty());
         // The next fsync or close reports an error.
         if files.iter().all(|inode| inode.check().is_err()) {
-            return inner.cuts.has_task.set(false);
+            return writer.cuts.has_task.set(false);
         }
         if is_due || files.iter().any(|inode| inode.has_buffered_log()) {
             due = rt.now() + INTERVAL;
-            inner.cut(&files).await;
+            writer.cut(&files).await;
         }
     }
 }

@@ -7,18 +7,20 @@ use std::rc::Rc;
 
 use bb_mutants::Mutant;
 use bb_pgio::PgLayout;
-use bb_proto::{Commit, PG_DATA_BYTES_MAX};
+use bb_proto::{Commit, PG_DATA_BYTES_MAX, Rights};
 use bb_runtime::BufMut;
 use bb_runtime::sync::Permit;
 use futures_util::future::{Either, select};
 
+use super::Writer;
 use super::packer::Packer;
+use super::store::StoreError;
 use super::truncate_order::TruncateOrder;
-use crate::client::Inner;
 use crate::error::{Error, Result};
 use crate::file::inode::{
     GroupBytes, Inode, InodeOpen, OpenGroup, SealedGroup, for_slabs, ranges_of,
 };
+use crate::waiting::Cause;
 
 /// Initial buffer size of an open group, enough for a small file. The data is copied once more when
 /// the group outgrows it.
@@ -28,7 +30,7 @@ const SEALED_GUARANTEED: usize = 4;
 /// More sealed groups only cost CPU cache misses, unless the latency needs them.
 const SEALED_USUAL: usize = 16;
 
-impl Inner {
+impl Writer {
     /// Copies `data` into the file's open group, and seals the group when it is full. Waits while
     /// too much data is unacknowledged.
     pub async fn write(self: &Rc<Self>, inode: &Rc<Inode>, offset: u64, data: &[u8]) -> Result<()> {
@@ -60,7 +62,7 @@ impl Inner {
                 self.grow(inode, data.len() - done).await?;
             }
         }
-        inode.mtime_ns.set(self.rt().wall().0);
+        inode.mtime_ns.set(self.rpc.rt().wall().0);
         Ok(())
     }
 
@@ -82,7 +84,7 @@ impl Inner {
         self.sealable.notify_all();
         self.plan_write_back(inode);
         inode.note_write(offset + part.len() as u64);
-        inode.mtime_ns.set(self.rt().wall().0);
+        inode.mtime_ns.set(self.rpc.rt().wall().0);
         self.seal_when_full(inode).await;
         Ok(())
     }
@@ -104,7 +106,8 @@ impl Inner {
         permit: Permit,
     ) -> std::result::Result<(), BufMut> {
         let is_own = self.rpc.pool().includes(&slab.pool());
-        let Some(geometry) = self.geometry().filter(|_| is_own && inode.check().is_ok()) else {
+        let Some(geometry) = self.groups.geometry().filter(|_| is_own && inode.check().is_ok())
+        else {
             return Err(slab);
         };
         let full = PgLayout::full(geometry, 14);
@@ -143,7 +146,7 @@ impl Inner {
         let sealed = inode.groups.borrow().iter().filter(|g| !g.failed.get()).count();
         sealed < self.options.sealed_per_file_max
             && (sealed < SEALED_USUAL
-                || ((sealed * PG_DATA_BYTES_MAX) as u64) < self.write_pace.borrow().window_bytes())
+                || ((sealed * PG_DATA_BYTES_MAX) as u64) < self.pace.borrow().window_bytes())
             && (sealed < SEALED_GUARANTEED
                 || self.buffers.write_budget().free() > self.buffers.write_buffer_bytes() / 4)
     }
@@ -161,10 +164,10 @@ impl Inner {
 
     /// Adds a slab to the open group, or starts a new group.
     async fn grow(self: &Rc<Self>, inode: &Rc<Inode>, want: usize) -> Result<()> {
-        let Some(geometry) = self.geometry() else {
+        let Some(geometry) = self.groups.geometry() else {
             // Too few devices are available. A sealed group would wait for them, so the writer does
             // too.
-            return self.wait_for_devices().await;
+            return self.groups.wait_for_devices().await;
         };
         let full = PgLayout::full(geometry, 14);
         let (first, have) = match &*inode.open_group.borrow() {
@@ -201,22 +204,6 @@ impl Inner {
         }
         // Otherwise another writer changed the group meanwhile, and the caller's loop checks again.
         Ok(())
-    }
-
-    pub(super) async fn wait_for_devices(&self) -> Result<()> {
-        let deadline = self.rpc.deadline();
-        for attempt in 0.. {
-            if self.geometry().is_some() {
-                return Ok(());
-            }
-            if self.rpc.is_overdue(deadline) {
-                break;
-            }
-            self.rpc.waiting_for_devices(deadline, &self.options);
-            self.rpc.back_off(attempt).await;
-            self.rpc.refresh_map().await;
-        }
-        Err(Error::TooFewDevices)
     }
 
     /// Allocates write buffer memory. If the budget is exhausted, seals open groups, the fullest
@@ -282,6 +269,10 @@ impl Inner {
         }
         let used = open.packer.used() as usize;
         let slab_bytes = open.slabs[0].len();
+        debug_assert!(
+            open.slabs.iter().all(|slab| slab.len() == slab_bytes),
+            "the slabs of a group have one size"
+        );
         let mut initialized_bytes = used;
         if used > self.options.inline_bytes_max {
             // Blocks are views of the slabs, including their unused part, so zero it. The blocks
@@ -310,21 +301,94 @@ impl Inner {
             order: TruncateOrder::default(),
         });
         inode.groups.borrow_mut().push(group.clone());
-        let (inner, inode) = (self.clone(), inode.clone());
-        self.rt().spawn_detached(|| async move {
-            let began = inner.rt().cached_now();
-            inner.clone().store(&inode, &group).await;
+        let (writer, inode) = (self.clone(), inode.clone());
+        // The claims of the data are renewed until it has an outcome, even if the client is dropped.
+        let holders = self.groups.holders.upgrade();
+        self.rpc.rt().spawn_detached(|| async move {
+            let _holders = holders;
+            let began = writer.rpc.rt().cached_now();
+            writer.store(&inode, &group).await;
             if used > PG_DATA_BYTES_MAX / 2 && !group.failed.get() {
-                let now = inner.rt().cached_now();
-                inner.write_latency.record(now.since(began));
+                let now = writer.rpc.rt().cached_now();
+                writer.latency.record(now.since(began));
                 // The first commits in each region take up to three times as long.
-                let latency = 2 * inner.write_latency.get();
-                inner.write_pace.borrow_mut().record(used as u64, now, latency);
+                let latency = 2 * writer.latency.get();
+                writer.pace.borrow_mut().record(used as u64, now, latency);
                 // One file leaves a quarter of the buffer to the others.
-                let window_bytes = inner.write_pace.borrow().window_bytes();
-                inner.buffers.need_write_buffer(window_bytes + window_bytes / 3);
+                let window_bytes = writer.pace.borrow().window_bytes();
+                writer.buffers.need_write_buffer(window_bytes + window_bytes / 3);
             }
         });
+    }
+
+    /// Stores a group. On return, the group is resolved and removed from the inode's list.
+    async fn store(&self, inode: &Rc<Inode>, group: &Rc<SealedGroup>) {
+        let deadline = self.rpc.deadline();
+        while !group.uncommitted.borrow().is_empty() {
+            match self.groups.store_share(inode, group, deadline).await {
+                Ok(()) | Err(StoreError::UseBlocks) => {}
+                // A truncate has removed the rest of the group.
+                Err(StoreError::Rewrite) if group.uncommitted.borrow().is_empty() => {}
+                Err(error @ (StoreError::Rewrite | StoreError::Smaller(_)))
+                    if !self.rpc.is_overdue(deadline) =>
+                {
+                    let cause = match error {
+                        StoreError::Smaller(Error::NoSpace) => Cause::BufferFull,
+                        StoreError::Smaller(_) => Cause::TooFewReplies,
+                        _ => Cause::Repeating("a write was cancelled, and is being stored again"),
+                    };
+                    self.rpc.waiting(self.rpc.wait_until(deadline), cause);
+                    self.rpc.back_off(0).await;
+                }
+                Err(StoreError::Smaller(error)) => {
+                    fail_group(inode, group, error);
+                    break;
+                }
+                Err(StoreError::Rewrite) => {
+                    fail_group(inode, group, self.rpc.timed_out());
+                    break;
+                }
+                Err(StoreError::Failed(error, unresolved)) => {
+                    fail_group(inode, group, error);
+                    self.sealable.notify_all();
+                    Box::pin(self.groups.resolve(inode, group, unresolved)).await;
+                    break;
+                }
+            }
+        }
+        // The data leaves the overlay, so the next read must fetch a map that includes it.
+        inode.maps.borrow_mut().invalidate();
+        group.resolved.set(true);
+        *group.contents.borrow_mut() = None;
+        inode.groups.borrow_mut().retain(|other| !Rc::ptr_eq(other, group));
+        inode.group_resolved(group);
+        inode.progress.notify_all();
+        self.sealable.notify_all();
+        self.inodes.evict_if_unused(inode);
+    }
+
+    /// Sends a file's buffered data, size and mtime. With `durable_name`, also makes its name
+    /// durable.
+    pub async fn write_back(self: &Rc<Self>, inode: &Rc<Inode>, durable_name: bool) -> Result<()> {
+        if durable_name {
+            self.flush_with_name(inode).await?;
+        } else {
+            self.flush(inode).await?;
+        }
+        let durable_name = durable_name && !inode.name_is_durable.get();
+        let (raise, mtime_ns) = (inode.unacked_end.get(), inode.mtime_ns.get());
+        let may_write = inode.write_capability.get().rights.after_exchange().allows(Rights::WRITE);
+        if may_write && (raise > 0 || mtime_ns != 0 || durable_name) {
+            let mtime_ns = inode.committed_mtime();
+            self.files.update_size(inode, raise, durable_name).await?;
+            inode.name_is_durable.set(inode.name_is_durable.get() || durable_name);
+            inode.mtime_acknowledged(mtime_ns);
+            // A background request with the same mtime may have started meanwhile.
+            while inode.background.is_sending.get() {
+                inode.progress.notified().await;
+            }
+        }
+        Ok(())
     }
 
     /// Flushes for the close of `opened`. Returns true if the last commit also closed it, so that
@@ -389,4 +453,12 @@ impl Inner {
         }
         inode.check()
     }
+}
+
+/// Discards the group's data and records the error on the inode.
+fn fail_group(inode: &Inode, group: &SealedGroup, error: Error) {
+    inode.fail(error);
+    group.failed.set(true);
+    *group.contents.borrow_mut() = None;
+    inode.progress.notify_all();
 }

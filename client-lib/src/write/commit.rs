@@ -10,8 +10,8 @@ use bb_proto::{
 use bb_runtime::Buf;
 use bb_transport::CallError;
 
+use super::store::GroupStore;
 use super::truncate_order::InFlightCommit;
-use crate::client::Inner;
 use crate::connection::rpc::Request;
 use crate::error::{Error, Result};
 use crate::file::inode::{Inode, RUN_REGIONS, SealedGroup};
@@ -43,7 +43,7 @@ enum CommitAction {
     Finish(CommitOutcome),
 }
 
-impl Inner {
+impl GroupStore {
     /// Commits `part` of a group at its partition. For the home partition, `others` lists the
     /// participants. If `part` is the whole group and the partition holds the file's record,
     /// `closes` is the open to close with it. `capability` must belong to the group's session.
@@ -52,7 +52,7 @@ impl Inner {
     /// glibc's allocation fast path.
     #[expect(clippy::too_many_arguments, reason = "a commit needs all of these")]
     pub async fn commit(
-        self: &Rc<Self>,
+        &self,
         inode: &Rc<Inode>,
         group: &SealedGroup,
         descriptor: &PgDescriptor,
@@ -115,7 +115,7 @@ impl Inner {
             {
                 Ok(reply) => {
                     if raise {
-                        inode.size_raised(epoch, end, self.rt().now());
+                        inode.size_raised(epoch, end, self.rpc.rt().now());
                     }
                     if !part.is_batched && *group.uncommitted.borrow() == part.fragments {
                         inode.mtime_sent(mtime_ns);
@@ -199,7 +199,7 @@ impl Inner {
 
     #[expect(clippy::too_many_arguments, reason = "the action depends on all of these")]
     async fn handle_commit_error(
-        self: &Rc<Self>,
+        &self,
         inode: &Rc<Inode>,
         part: &CommitPart,
         blocks: bool,
@@ -261,7 +261,7 @@ impl Inner {
                 let epoch = TruncateEpoch(failure.value);
                 // The file was truncated, so the acknowledged size no longer covers this data.
                 // Without the new size, fsync would not raise it.
-                if let Err(error) = self.query_size(inode).await {
+                if let Err(error) = self.files.query_size(inode).await {
                     return CommitAction::Finish(CommitOutcome::Rejected(error));
                 }
                 inode.epoch.set(inode.epoch.get().max(epoch));
@@ -271,7 +271,7 @@ impl Inner {
             Code::RegionUnknown => {
                 let region = inode.region_of(part.fragments[0].offset);
                 inode.runs.borrow_mut().remove(&(region.0 / RUN_REGIONS));
-                match self.register(inode, region).await {
+                match self.files.register(inode, region).await {
                     Ok(()) => CommitAction::Retry,
                     Err(error) => CommitAction::Finish(CommitOutcome::Rejected(error)),
                 }
@@ -288,17 +288,17 @@ impl Inner {
             }
             // Metadata space may be freed, so retry. An inline group can fall back to blocks
             // immediately instead.
-            Code::NoSpace if blocks && self.rt().now() < self.space_deadline(deadline) => {
+            Code::NoSpace if blocks && self.rpc.rt().now() < self.space_deadline(deadline) => {
                 CommitAction::Retry
             }
             Code::NoSession => {
                 let error = Error::from(failure);
-                if self.recover_session(&error, session).await {
+                if self.files.recover_session(&error, session).await {
                     return CommitAction::Finish(CommitOutcome::Rewrite);
                 }
                 CommitAction::Finish(CommitOutcome::Rejected(error))
             }
-            Code::StaleFile if self.reopen_after_restart(inode).await => CommitAction::Retry,
+            Code::StaleFile if self.files.reopen_after_restart(inode).await => CommitAction::Retry,
             _ => CommitAction::Finish(CommitOutcome::Rejected(failure.into())),
         }
     }
@@ -315,7 +315,7 @@ mod tests {
         ) -> usize {
             size_of::<R>()
         }
-        let bytes = size_of_result(Inner::commit);
+        let bytes = size_of_result(GroupStore::commit);
         assert!(bytes <= 1_032, "{bytes} bytes");
     }
 }

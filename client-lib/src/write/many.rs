@@ -38,7 +38,7 @@ impl Client {
             return Ok(());
         };
         match self.inner.inodes.select(|inode| inode.fid == entry.handle.fid()).pop() {
-            Some(inode) => self.inner.write_back(&inode, false).await,
+            Some(inode) => self.inner.writer.write_back(&inode, false).await,
             None => Ok(()),
         }
     }
@@ -55,7 +55,7 @@ impl Client {
         let (rt, mut left) = (self.inner.rt(), self.inner.inodes.select(Inode::is_unsaved));
         let start = |inode: &Rc<Inode>| {
             let (inner, inode) = (self.inner.clone(), inode.clone());
-            async move { (inode.fid, Box::pin(inner.write_back(&inode, false)).await) }
+            async move { (inode.fid, Box::pin(inner.writer.write_back(&inode, false)).await) }
         };
         let mut results = pin!(left.iter().map(start).collect::<FuturesUnordered<_>>());
         let (mut failed, mut least, mut deadline) = (

@@ -2,26 +2,31 @@
 //! participants. If a step rejects the group's id permanently, the data is rewritten under a new
 //! id.
 
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::ops::Range;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use bb_erasure::crc32c;
+use bb_erasure::{Geometry, crc32c};
 use bb_mutants::Mutant;
-use bb_pgio::{PgLayout, Sealed, WriteError};
+use bb_pgio::{PgIo, PgLayout, Sealed, WriteError};
 use bb_proto::{
-    Capability, Code, Failure, Fragment, Kind, NodeId, PartitionId, PgBody, PgDescriptor, PgId,
-    RegionIndex, meta, partition_of,
+    Capability, Code, Failure, Fragment, NodeId, PartitionId, PgBody, PgDescriptor, PgId,
+    partition_of,
 };
-use bb_runtime::{Buf, BufMut};
+use bb_runtime::{Buf, BufMut, Instant};
 use futures_util::future::join_all;
 
 use super::commit::{CommitOutcome, CommitPart};
-use crate::client::Inner;
-use crate::connection::rpc::Request;
+use crate::claims::Holders;
+use crate::connection::rpc::Rpc;
+use crate::connection::session::Session;
 use crate::error::{Error, Result};
-use crate::file::inode::{GroupBytes, Inode, RUN_REGIONS, SealedGroup, for_slabs};
+use crate::file::inode::{GroupBytes, Inode, SealedGroup, for_slabs};
 use crate::file::ranges::overlap;
+use crate::open_files::OpenFiles;
+use crate::options::ClientOptions;
 use crate::waiting::Cause;
 
 /// How long a node that had no space for an inline group is sent no others.
@@ -59,59 +64,102 @@ pub(super) enum StoreError {
     Failed(Error, Vec<InDoubt>),
 }
 
-impl Inner {
-    /// Stores a group. On return, the group is resolved and removed from the inode's list.
-    pub async fn store(self: Rc<Self>, inode: &Rc<Inode>, group: &Rc<SealedGroup>) {
-        let deadline = self.rpc.deadline();
-        while !group.uncommitted.borrow().is_empty() {
-            match self.store_share(inode, group, deadline).await {
-                Ok(()) | Err(StoreError::UseBlocks) => {}
-                // A truncate has removed the rest of the group.
-                Err(StoreError::Rewrite) if group.uncommitted.borrow().is_empty() => {}
-                Err(error @ (StoreError::Rewrite | StoreError::Smaller(_)))
-                    if !self.rpc.is_overdue(deadline) =>
-                {
-                    let cause = match error {
-                        StoreError::Smaller(Error::NoSpace) => Cause::BufferFull,
-                        StoreError::Smaller(_) => Cause::TooFewReplies,
-                        _ => Cause::Repeating("a write was cancelled, and is being stored again"),
-                    };
-                    self.rpc.waiting(self.rpc.wait_until(deadline), cause);
-                    self.rpc.back_off(0).await;
-                }
-                Err(StoreError::Smaller(error)) => {
-                    fail_group(inode, group, error);
-                    break;
-                }
-                Err(StoreError::Rewrite) => {
-                    fail_group(inode, group, self.rpc.timed_out());
-                    break;
-                }
-                Err(StoreError::Failed(error, unresolved)) => {
-                    fail_group(inode, group, error);
-                    self.sealable.notify_all();
-                    Box::pin(self.resolve(inode, group, unresolved)).await;
-                    break;
-                }
-            }
+/// Stores and commits sealed groups.
+pub(crate) struct GroupStore {
+    pub(super) rpc: Rpc,
+    session: Rc<Session>,
+    io: PgIo,
+    options: Rc<ClientOptions>,
+    pub(super) files: Rc<OpenFiles>,
+    /// They confirm the claims of a group before its commit.
+    pub(super) holders: Weak<Holders>,
+    space_timeout: Cell<Option<Duration>>,
+    /// Nodes that have no space for inline groups, and when that information expires.
+    full_nodes: RefCell<BTreeMap<NodeId, Instant>>,
+    /// True once the warning about a reduced N for new groups has been logged.
+    warned_reduced_geometry: Cell<bool>,
+}
+
+impl GroupStore {
+    pub fn new(
+        rpc: &Rpc,
+        session: &Rc<Session>,
+        io: &PgIo,
+        options: &Rc<ClientOptions>,
+        files: &Rc<OpenFiles>,
+        holders: Weak<Holders>,
+    ) -> Self {
+        Self {
+            rpc: rpc.clone(),
+            session: session.clone(),
+            io: io.clone(),
+            options: options.clone(),
+            files: files.clone(),
+            holders,
+            space_timeout: Cell::new(None),
+            full_nodes: RefCell::default(),
+            warned_reduced_geometry: Cell::new(false),
         }
-        // The data leaves the overlay, so the next read must fetch a map that includes it.
-        inode.maps.borrow_mut().invalidate();
-        group.resolved.set(true);
-        *group.contents.borrow_mut() = None;
-        inode.groups.borrow_mut().retain(|other| !Rc::ptr_eq(other, group));
-        inode.group_resolved(group);
-        inode.progress.notify_all();
-        self.sealable.notify_all();
-        self.inodes.evict_if_unused(inode);
     }
 
-    async fn store_share(
-        self: &Rc<Self>,
+    /// Sets how long a write waits for space, if that is less than the command timeout.
+    pub fn set_space_timeout(&self, timeout: Option<Duration>) {
+        self.space_timeout.set(timeout);
+    }
+
+    /// When a write with this deadline stops waiting for space.
+    pub fn space_deadline(&self, deadline: Instant) -> Instant {
+        let deadline = self.rpc.extended(deadline);
+        let Some(timeout) = self.space_timeout.get() else { return deadline };
+        let earlier = self.options.command_timeout.saturating_sub(timeout);
+        Instant::ZERO + deadline.since(Instant::ZERO).saturating_sub(earlier)
+    }
+
+    /// The geometry for new groups: the user's or the cluster's setting, reduced if too few active
+    /// nodes accept blocks.
+    pub fn geometry(&self) -> Option<Geometry> {
+        let map = self.rpc.map();
+        let small = |n: u32| u8::try_from(n).unwrap_or(0);
+        let wanted = self
+            .options
+            .geometry
+            .or_else(|| Geometry::new(small(map.data), small(map.parity)).ok())?;
+        let usable = self.io.usable_geometry(wanted)?;
+        let smaller = usable.data() < wanted.data();
+        if smaller && !self.warned_reduced_geometry.replace(smaller) {
+            tracing::warn!(
+                "too few nodes or devices are available for {wanted}; new parity groups use \
+                 {usable}"
+            );
+        } else if !smaller && self.warned_reduced_geometry.replace(false) {
+            tracing::info!("new parity groups use {usable} again");
+        }
+        Some(usable)
+    }
+
+    pub(super) async fn wait_for_devices(&self) -> Result<()> {
+        let deadline = self.rpc.deadline();
+        for attempt in 0.. {
+            if self.geometry().is_some() {
+                return Ok(());
+            }
+            if self.rpc.is_overdue(deadline) {
+                break;
+            }
+            self.rpc.waiting_for_devices(deadline, &self.options);
+            self.rpc.back_off(attempt).await;
+            self.rpc.refresh_map().await;
+        }
+        Err(Error::TooFewDevices)
+    }
+
+    pub(super) async fn store_share(
+        &self,
         inode: &Rc<Inode>,
         group: &SealedGroup,
-        deadline: bb_runtime::Instant,
+        deadline: Instant,
     ) -> std::result::Result<(), StoreError> {
+        debug_assert!(!group.resolved.get(), "a resolved group is not stored again");
         let failed = |error: Error| StoreError::Failed(error, Vec::new());
         let share = self.share(group, deadline).await.map_err(failed)?;
         let mut parts = self.split_by_partition(inode, &share.fragments);
@@ -123,7 +171,7 @@ impl Inner {
         }
         let approach = (parts.len() >= WIDE_PARTITIONS).then(|| self.rpc.batcher().approach());
         let first = inode.region_of(share.fragments[0].offset);
-        self.writable(inode).await.map_err(failed)?;
+        self.files.writable(inode).await.map_err(failed)?;
         let capability = inode.write_capability.get();
         let pg = self.session.next_pg_id(partition_of(inode.fid, first, partitions));
         let fits = share.used <= self.options.inline_bytes_max && share.base == 0;
@@ -196,13 +244,13 @@ impl Inner {
             return false;
         }
         let until = self.full_nodes.borrow().get(&self.node_of(home)).copied();
-        until.is_none_or(|until| self.rt().now() >= until)
+        until.is_none_or(|until| self.rpc.rt().now() >= until)
     }
 
     pub(super) fn mark_inline_full(&self, home: PartitionId) {
         self.full_nodes
             .borrow_mut()
-            .insert(self.node_of(home), self.rt().now() + INLINE_FULL_BACKOFF);
+            .insert(self.node_of(home), self.rpc.rt().now() + INLINE_FULL_BACKOFF);
     }
 
     /// The node that is primary for a partition, or 0 if the map has none.
@@ -211,13 +259,13 @@ impl Inner {
     }
 
     async fn commit_parts(
-        self: &Rc<Self>,
+        &self,
         inode: &Rc<Inode>,
         group: &SealedGroup,
         descriptor: &PgDescriptor,
         parts: Vec<CommitPart>,
         capability: Capability,
-        deadline: bb_runtime::Instant,
+        deadline: Instant,
     ) -> std::result::Result<(), StoreError> {
         let ends = join_all(parts.iter().map(|part| {
             self.commit(inode, group, descriptor, part, &[], Vec::new(), 0, &capability, deadline)
@@ -247,7 +295,7 @@ impl Inner {
 
     /// Selects the data for the next id: as much of the uncommitted data as fits the current
     /// geometry.
-    async fn share(&self, group: &SealedGroup, deadline: bb_runtime::Instant) -> Result<Share> {
+    async fn share(&self, group: &SealedGroup, deadline: Instant) -> Result<Share> {
         for attempt in 0.. {
             if let Some(geometry) = self.geometry() {
                 let left = group.uncommitted.borrow();
@@ -292,12 +340,12 @@ impl Inner {
     }
 
     async fn put_blocks(
-        self: &Rc<Self>,
+        &self,
         inode: &Rc<Inode>,
         group: &SealedGroup,
         share: &Share,
         pg: PgId,
-        deadline: bb_runtime::Instant,
+        deadline: Instant,
     ) -> std::result::Result<PgDescriptor, StoreError> {
         let (data, parity) = self.blocks_of(group, share).await?;
         let layout = share.layout;
@@ -309,11 +357,11 @@ impl Inner {
 
     /// Writes the blocks of a group, and waits for space and devices until the deadline.
     pub(super) async fn put_sealed(
-        self: &Rc<Self>,
+        &self,
         inode: &Inode,
         sealed: &Sealed,
         pg: PgId,
-        deadline: bb_runtime::Instant,
+        deadline: Instant,
     ) -> std::result::Result<PgDescriptor, StoreError> {
         for attempt in 0.. {
             let capability = inode.write_capability.get();
@@ -335,7 +383,7 @@ impl Inner {
             let began = self.rpc.wait_until(deadline).began;
             let deadline =
                 if is_full { self.space_deadline(deadline) } else { self.rpc.extended(deadline) };
-            if self.rt().now() >= deadline {
+            if self.rpc.rt().now() >= deadline {
                 return Err(StoreError::Failed(error.into(), Vec::new()));
             }
             tracing::debug!(fid = %inode.fid, %error, "parity group write failed; will retry");
@@ -351,19 +399,14 @@ impl Inner {
         Err(StoreError::Rewrite)
     }
 
-    async fn handle_put_error(
-        self: &Rc<Self>,
-        failure: &Failure,
-        pg: PgId,
-        deadline: bb_runtime::Instant,
-    ) -> StoreError {
+    async fn handle_put_error(&self, failure: &Failure, pg: PgId, deadline: Instant) -> StoreError {
         let error = Error::from(failure.clone());
         match failure.kind() {
             Code::BehindHorizon if !self.rpc.is_overdue(deadline) => {
                 self.rpc.observe_tick(bb_proto::Tick(failure.value));
                 StoreError::Rewrite
             }
-            _ if self.recover_session(&error, pg.session).await => StoreError::Rewrite,
+            _ if self.files.recover_session(&error, pg.session).await => StoreError::Rewrite,
             _ => StoreError::Failed(error, Vec::new()),
         }
     }
@@ -417,7 +460,7 @@ impl Inner {
         &self,
         inode: &Inode,
         group: &SealedGroup,
-        deadline: bb_runtime::Instant,
+        deadline: Instant,
     ) -> Result<()> {
         if Mutant::SkipReorderWait.is_active() {
             return Ok(());
@@ -438,8 +481,8 @@ impl Inner {
     }
 
     /// Resolves in-doubt commits after their error was reported, without a time limit.
-    async fn resolve(
-        self: &Rc<Self>,
+    pub(super) async fn resolve(
+        &self,
         inode: &Rc<Inode>,
         group: &SealedGroup,
         unresolved: Vec<InDoubt>,
@@ -483,7 +526,7 @@ impl Inner {
     }
 
     async fn commit_until_resolved(
-        self: &Rc<Self>,
+        &self,
         inode: &Rc<Inode>,
         group: &SealedGroup,
         descriptor: &PgDescriptor,
@@ -505,57 +548,16 @@ impl Inner {
         self.cancel_until_resolved(part.partition, descriptor.pg, &capability).await;
     }
 
-    async fn register_all(
-        self: &Rc<Self>,
-        inode: &Rc<Inode>,
-        fragments: &[Fragment],
-    ) -> Result<()> {
+    async fn register_all(&self, inode: &Rc<Inode>, fragments: &[Fragment]) -> Result<()> {
         let mut last = None;
         for fragment in fragments {
             let region = inode.region_of(fragment.offset);
             if last.replace(region) != Some(region) {
-                self.register(inode, region).await?;
+                self.files.register(inode, region).await?;
             }
         }
         Ok(())
     }
-
-    /// Registers a region, and those before it in its run, before the first commit there.
-    pub async fn register(self: &Rc<Self>, inode: &Rc<Inode>, region: RegionIndex) -> Result<()> {
-        let (run, index) = (region.0 / RUN_REGIONS, region.0 % RUN_REGIONS);
-        if inode.runs.borrow().get(&run).is_some_and(|regions| index < *regions) {
-            return Ok(());
-        }
-        // Doubling: a file that grows registers ten times in a run, a small one only itself.
-        let regions = (index + 1).next_power_of_two();
-        loop {
-            let capability = inode.write_capability.get();
-            let session = capability.session;
-            let body =
-                meta::encode(&meta::FileRegions { capability: (&capability).into(), run, regions });
-            match self
-                .rpc
-                .call(self.rpc.record_partition(inode.fid), &Request::new(Kind::FileRegions, body))
-                .await
-            {
-                Ok(_) => break,
-                Err(error) if self.renew_capability(&error, inode, session).await => {}
-                Err(error) => return Err(error),
-            }
-        }
-        let mut runs = inode.runs.borrow_mut();
-        let known = runs.entry(run).or_default();
-        *known = regions.max(*known);
-        Ok(())
-    }
-}
-
-/// Discards the group's data and records the error on the inode.
-fn fail_group(inode: &Inode, group: &SealedGroup, error: Error) {
-    inode.fail(error);
-    group.failed.set(true);
-    *group.contents.borrow_mut() = None;
-    inode.progress.notify_all();
 }
 
 /// Removes committed fragments from the group's uncommitted list. Both lists are sorted and

@@ -17,8 +17,8 @@ use bb_proto::meta::{self, FileStat, FileState};
 use bb_proto::{Fragment, Kind, TruncateEpoch};
 use bb_runtime::Instant;
 
+use super::store::GroupStore;
 use crate::claims::{Holder, Standing, broken_claim};
-use crate::client::Inner;
 use crate::connection::rpc::Request;
 use crate::error::Result;
 use crate::file::inode::{Inode, SealedGroup};
@@ -73,7 +73,7 @@ enum Prerequisite {
 
 impl<'a> InFlightCommit<'a> {
     /// Begins a commit in the current epoch. Returns `None` if a truncate has to be handled first,
-    /// by [`Inner::begin_commit_after_truncate`].
+    /// by [`GroupStore::begin_commit_after_truncate`].
     pub fn try_begin(inode: &'a Inode, group: &'a SealedGroup) -> Option<Self> {
         prerequisite(inode, group).is_none().then(|| Self::begin(inode, group))
     }
@@ -138,28 +138,29 @@ fn prerequisite(inode: &Inode, group: &SealedGroup) -> Option<Prerequisite> {
     (!is_applied).then_some(Prerequisite::ApplyTruncates(after))
 }
 
-impl Inner {
+impl GroupStore {
     /// Begins a commit once the group's order against the known truncates is decided, and those
     /// that it precedes are applied to it.
     pub async fn begin_commit_after_truncate<'a>(
-        self: &Rc<Self>,
+        &self,
         inode: &'a Rc<Inode>,
         group: &'a SealedGroup,
         deadline: Instant,
     ) -> Result<InFlightCommit<'a>> {
         loop {
             let progress = inode.progress.notified();
-            let left = self.rpc.extended(deadline).since(self.rt().now());
+            let left = self.rpc.extended(deadline).since(self.rpc.rt().now());
             match prerequisite(inode, group) {
                 None => return Ok(InFlightCommit::begin(inode, group)),
                 Some(Prerequisite::Discard) => return Err(broken_claim()),
                 Some(_) if left.is_zero() => return Err(self.rpc.timed_out()),
                 Some(Prerequisite::AwaitOutcome) => {
                     // The next iteration reports a timeout.
-                    let _ = self.rt().timeout(left, progress).await;
+                    let _ = self.rpc.rt().timeout(left, progress).await;
                 }
                 Some(Prerequisite::ConfirmClaims(holder)) => {
-                    self.confirm_claims(inode, &holder, deadline).await?;
+                    let holders = self.holders.upgrade().ok_or_else(broken_claim)?;
+                    holders.confirm_claims(inode, &holder, deadline).await?;
                 }
                 Some(Prerequisite::ApplyTruncates(after)) => {
                     self.apply_truncates(inode, group, after).await?;

@@ -8,16 +8,16 @@ use std::rc::Rc;
 use bb_proto::meta::{FileHandle, NamespaceOp, OpOpen, Reopen};
 use bb_proto::{Capability, Rights, SessionId};
 
-use super::place::{Handle, Place};
-use super::{ReplyDetail, Tracking};
-use crate::client::Inner;
+use super::OpenFiles;
 use crate::error::{Error, Result};
+use crate::file::File;
 use crate::file::inode::{Inode, InodeOpen};
-use crate::file::{File, close_in_background};
+use crate::namespace::place::{Handle, Place};
+use crate::namespace::{ReplyDetail, Tracking};
 
 /// Which opens of a file are repeated.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Opens {
+pub(super) enum Opens {
     All,
     /// Those of earlier sessions.
     Outdated,
@@ -32,9 +32,9 @@ impl File {
     }
 }
 
-impl Inner {
+impl OpenFiles {
     /// Repeats opens of the file in the current session.
-    pub async fn reopen(self: &Rc<Self>, inode: &Rc<Inode>, which: Opens) -> Result<()> {
+    pub(super) async fn reopen(self: &Rc<Self>, inode: &Rc<Inode>, which: Opens) -> Result<()> {
         let session = self.session.id();
         let opens = inode.opens.borrow().clone();
         let is_closed = |opened: &Rc<InodeOpen>| {
@@ -46,7 +46,7 @@ impl Inner {
             if is_closed(&opened) || which == Opens::Outdated && old.session == session {
                 continue;
             }
-            let sent_at = self.rt().now();
+            let sent_at = self.rpc.rt().now();
             let handle = match self.repeat_open(inode, &opened).await {
                 Ok(handle) => handle,
                 // On a mount, the file's other opens may belong to other users.
@@ -60,11 +60,13 @@ impl Inner {
             let capability = Capability::from(&handle.capability);
             opened.capability.set(capability);
             opened.open_id.set(handle.open_id);
-            inode.apply_handle(&capability, &handle, sent_at, self.rt().now());
-            self.accept_claim(inode, &opened, &handle, sent_at);
+            inode.apply_handle(&capability, &handle, sent_at, self.rpc.rt().now());
+            if let Some(holders) = self.holders.upgrade() {
+                holders.accept_claim(inode, &opened, &handle, sent_at);
+            }
             if is_closed(&opened) {
                 // The open was closed meanwhile under its old id, so close the new one too.
-                close_in_background(self.clone(), inode, &opened, 0).await;
+                self.clone().close_in_background(inode, &opened, 0).await;
             }
         }
         inode.maps.borrow_mut().invalidate();
@@ -82,7 +84,7 @@ impl Inner {
     }
 
     /// Repeats one open with the file's path, and if that fails, with its directory and name.
-    async fn repeat_open(self: &Rc<Self>, inode: &Inode, opened: &InodeOpen) -> Result<FileHandle> {
+    async fn repeat_open(&self, inode: &Inode, opened: &InodeOpen) -> Result<FileHandle> {
         let path = inode.path.borrow().clone();
         let by_path = self.send_reopen(inode, opened, Place::Path(&path)).await;
         let is_not_found = by_path.as_ref().is_err_and(|error| {
@@ -102,7 +104,7 @@ impl Inner {
     }
 
     async fn send_reopen(
-        self: &Rc<Self>,
+        &self,
         inode: &Inode,
         opened: &InodeOpen,
         place: Place<'_>,

@@ -9,31 +9,30 @@ use bb_proto::{Code, Kind};
 use bb_runtime::Rt;
 use bb_transport::CallError;
 
-use super::rpc::Request;
-use crate::client::Inner;
-use crate::file::close_in_background;
+use super::OpenFiles;
+use crate::connection::rpc::Request;
 use crate::file::inode::{Inode, InodeOpen};
 
 /// Checks three times per lease, for as long as the client exists. A server's grace period is one
 /// lease long.
-pub(crate) async fn reclaim_opens(client: Weak<Inner>, rt: Rt) {
+pub(crate) async fn reclaim_opens(files: Weak<OpenFiles>, rt: Rt) {
     loop {
-        let Some(wait) = client.upgrade().map(|inner| inner.session.lease() / 3) else { return };
+        let Some(wait) = files.upgrade().map(|files| files.session.lease() / 3) else { return };
         rt.sleep(wait).await;
-        let Some(inner) = client.upgrade() else { return };
-        let inodes: Vec<Rc<Inode>> = inner.inodes.borrow().values().cloned().collect();
+        let Some(files) = files.upgrade() else { return };
+        let inodes: Vec<Rc<Inode>> = files.inodes.borrow().values().cloned().collect();
         if inodes.is_empty() {
             continue;
         }
         // An idle client may not refresh the map for a long time otherwise.
-        inner.rpc.refresh_map().await;
+        files.rpc.refresh_map().await;
         for inode in inodes {
-            inner.reclaim_if_moved(&inode).await;
+            files.reclaim_if_moved(&inode).await;
         }
     }
 }
 
-impl Inner {
+impl OpenFiles {
     /// Reclaims a file's opens, unless its present primary has them.
     pub async fn reclaim_if_moved(self: &Rc<Self>, inode: &Rc<Inode>) {
         let process = self.rpc.process_of(self.rpc.record_partition(inode.fid));
@@ -57,7 +56,9 @@ impl Inner {
                 // or the file would stay open until the session ends. The other opens do not wait
                 // for it.
                 let (this, inode, opened) = (self.clone(), inode.clone(), opened.clone());
-                self.rt().spawn(async move { close_in_background(this, &inode, &opened, 0).await });
+                self.rpc
+                    .rt()
+                    .spawn(async move { this.close_in_background(&inode, &opened, 0).await });
                 continue;
             }
             match result {
@@ -83,7 +84,7 @@ impl Inner {
 
 /// Builds a request that only identifies an open, to reclaim or close it. A close also ends the
 /// holder `ends_holder`, unless that is 0.
-pub(crate) fn open_request(
+pub(super) fn open_request(
     inode: &Inode,
     opened: &InodeOpen,
     kind: Kind,
