@@ -70,7 +70,6 @@ pub(crate) struct Inner {
     /// True if new opens are strict.
     pub is_strict: Cell<bool>,
     pub name_hints: NameHints,
-    pub locks: Locks,
     pub trees: CacheUser,
     /// When a residency operation of this client last moved data or ended.
     pub operation_progressed_at: Cell<Instant>,
@@ -87,6 +86,7 @@ pub(crate) struct Inner {
     pub groups: Rc<GroupStore>,
     pub writer: Rc<Writer>,
     pub holders: Rc<Holders>,
+    pub locks: Rc<Locks>,
 }
 
 impl Client {
@@ -145,6 +145,7 @@ impl Client {
             Holders::new(&rpc, &inodes, files, writer)
         });
         let (files, groups, writer) = write_path.expect("set by the closure");
+        let locks = Rc::new(Locks::new(&rpc, &session, &files));
         let inner = Inner {
             rpc,
             session,
@@ -152,7 +153,6 @@ impl Client {
             is_strict: Cell::new(false),
             is_scratch: Cell::new(false),
             name_hints: NameHints::default(),
-            locks: Locks::default(),
             trees: CacheUser::new(),
             operation_progressed_at: Cell::new(Instant::ZERO),
             read_latency: BaseLatency::default(),
@@ -167,6 +167,7 @@ impl Client {
             groups,
             writer,
             holders,
+            locks,
             options: options.clone(),
         };
         let credentials = Rc::new(options.credentials.clone());

@@ -743,7 +743,7 @@ impl Drop for File {
 
 async fn close(inner: Rc<Inner>, inode: Rc<Inode>, opened: Rc<InodeOpen>) -> Result<()> {
     let closed = end_open(&inner, &inode, opened).await;
-    inner.release_locks_after_close(&inode).await;
+    inner.locks.release_locks_after_close(&inode).await;
     closed
 }
 

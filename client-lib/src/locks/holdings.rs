@@ -8,10 +8,11 @@ use bb_proto::meta::{self, LockOutcome, LockOwnerId, LockRange, LockReply, SetLo
 use bb_proto::{Capability, Code, Fid, Kind, SessionId};
 use bb_runtime::sync::Semaphore;
 
-use crate::client::Inner;
-use crate::connection::rpc::Request;
+use crate::connection::rpc::{Request, Rpc};
+use crate::connection::session::Session;
 use crate::error::{Error, Result};
 use crate::file::inode::Inode;
+use crate::open_files::OpenFiles;
 
 /// Renewals per session lease. A server's grace period is a third of the lease.
 const RENEWALS_PER_LEASE: u32 = 12;
@@ -40,13 +41,6 @@ pub(crate) struct FileLocks {
     pub(super) turn: Semaphore,
 }
 
-/// The locks of a client.
-#[derive(Default)]
-pub(crate) struct Locks {
-    pub(super) files: RefCell<BTreeMap<Fid, Rc<FileLocks>>>,
-    version: Cell<u64>,
-}
-
 impl FileLocks {
     fn inode(&self) -> Rc<Inode> {
         self.inode.borrow().clone()
@@ -69,14 +63,42 @@ impl FileLocks {
     }
 }
 
-impl Inner {
+/// The locks of a client.
+pub(crate) struct Locks {
+    rpc: Rpc,
+    session: Rc<Session>,
+    files: Rc<OpenFiles>,
+    by_file: RefCell<BTreeMap<Fid, Rc<FileLocks>>>,
+    version: Cell<u64>,
+}
+
+impl Locks {
+    pub fn new(rpc: &Rpc, session: &Rc<Session>, files: &Rc<OpenFiles>) -> Self {
+        Self {
+            rpc: rpc.clone(),
+            session: session.clone(),
+            files: files.clone(),
+            by_file: RefCell::default(),
+            version: Cell::new(0),
+        }
+    }
+
+    /// The locks in a file, if `owner` holds one there or may hold one.
+    pub(super) fn held_by(&self, fid: Fid, owner: LockOwnerId) -> Option<Rc<FileLocks>> {
+        self.by_file
+            .borrow()
+            .get(&fid)
+            .filter(|locks| locks.owners.borrow().contains_key(&owner))
+            .cloned()
+    }
+
     /// Returns a file's locks, and starts their renewal if the file had none.
     pub(super) fn locks_of(
         self: &Rc<Self>,
         inode: &Rc<Inode>,
         capability: Capability,
     ) -> Rc<FileLocks> {
-        let mut files = self.locks.files.borrow_mut();
+        let mut files = self.by_file.borrow_mut();
         if let Some(locks) = files.get(&inode.fid) {
             if !Rc::ptr_eq(&locks.inode.replace(inode.clone()), inode) {
                 locks.clear();
@@ -90,7 +112,7 @@ impl Inner {
             turn: Semaphore::new(1),
         });
         files.insert(inode.fid, locks.clone());
-        self.rt().spawn(renew(Rc::downgrade(self), locks.clone()));
+        self.rpc.rt().spawn(renew(Rc::downgrade(self), locks.clone()));
         locks
     }
 
@@ -99,11 +121,12 @@ impl Inner {
     ///
     /// Fails with `EIO` if the owner's earlier locks were lost. So do fsync and close from then on.
     pub(super) async fn send_locks(
-        self: &Rc<Self>,
+        &self,
         locks: &FileLocks,
         owner: LockOwnerId,
         wanted: Option<(u32, Vec<LockRange>)>,
     ) -> Result<LockReply> {
+        debug_assert_eq!(locks.turn.free(), 0, "a file has one lock request at a time");
         let held = locks.owners.borrow_mut().entry(owner).or_default().clone();
         let inode = locks.inode();
         let (holds, acquires) = (!held.ranges.is_empty(), wanted.is_some());
@@ -119,8 +142,8 @@ impl Inner {
             }
             request.capability = (&capability).into();
             let build = |_| {
-                request.version = self.locks.version.get() + 1;
-                self.locks.version.set(request.version);
+                request.version = self.version.get() + 1;
+                self.version.set(request.version);
                 Request::new(Kind::SetLocks, meta::encode(&request))
             };
             match self.rpc.call_with(self.rpc.record_partition(inode.fid), build).await {
@@ -152,7 +175,7 @@ impl Inner {
     }
 
     /// Sends the locks of all owners. After the last close, that releases them.
-    async fn send_all_locks(self: &Rc<Self>, locks: &FileLocks) {
+    async fn send_all_locks(&self, locks: &FileLocks) {
         let _turn = locks.turn.acquire(1).await;
         if locks.inode().opens.borrow().is_empty() {
             locks.clear();
@@ -166,8 +189,8 @@ impl Inner {
     }
 
     /// Releases the locks that are left in a file, if that was its last close.
-    pub(crate) async fn release_locks_after_close(self: &Rc<Self>, inode: &Inode) {
-        let locks = self.locks.files.borrow().get(&inode.fid).cloned();
+    pub(crate) async fn release_locks_after_close(&self, inode: &Inode) {
+        let locks = self.by_file.borrow().get(&inode.fid).cloned();
         if let Some(locks) = locks.filter(|locks| locks.inode().opens.borrow().is_empty()) {
             Box::pin(self.send_all_locks(&locks)).await;
         }
@@ -185,16 +208,21 @@ fn lose(locks: &FileLocks, owner: LockOwnerId) -> Error {
 }
 
 /// Renews a file's locks until it has none.
-async fn renew(client: Weak<Inner>, locks: Rc<FileLocks>) {
-    while let Some(pause) =
-        client.upgrade().map(|inner| inner.rt().sleep(inner.session.lease() / RENEWALS_PER_LEASE))
+async fn renew(table: Weak<Locks>, locks: Rc<FileLocks>) {
+    while let Some(pause) = table
+        .upgrade()
+        .map(|table| table.rpc.rt().sleep(table.session.lease() / RENEWALS_PER_LEASE))
     {
         pause.await;
-        let Some(inner) = client.upgrade() else { return };
-        inner.send_all_locks(&locks).await;
+        let Some(table) = table.upgrade() else { return };
+        table.send_all_locks(&locks).await;
         // Any reference beyond the table's and this task's belongs to a call that may add an owner.
         if locks.owners.borrow().is_empty() && Rc::strong_count(&locks) == 2 {
-            inner.locks.files.borrow_mut().remove(&locks.inode().fid);
+            let removed = table.by_file.borrow_mut().remove(&locks.inode().fid);
+            debug_assert!(
+                removed.is_some_and(|removed| Rc::ptr_eq(&removed, &locks)),
+                "only its own task removes the entry of a file"
+            );
             return;
         }
     }

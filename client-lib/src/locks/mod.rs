@@ -123,7 +123,7 @@ impl File {
 
     async fn try_lock(&self, lock: &Lock, wanted: &LockRange) -> Result<LockReply> {
         let (inner, owner) = (&self.client.inner, lock.owner.id());
-        let locks = inner.locks_of(&self.inode, self.opened.capability.get());
+        let locks = inner.locks.locks_of(&self.inode, self.opened.capability.get());
         if !lock.exclusive && locks.ranges(owner).iter().any(|held| held.exclusive) {
             self.write_back_for_unlock().await;
         }
@@ -131,10 +131,10 @@ impl File {
         let held = locks.ranges(owner);
         let ranges = ranges::replace(&held, &lock.range, Some(lock.exclusive));
         if !ranges::covers(&held, wanted) {
-            return inner.send_locks(&locks, owner, Some((lock.pid, ranges))).await;
+            return inner.locks.send_locks(&locks, owner, Some((lock.pid, ranges))).await;
         }
         locks.owners.borrow_mut().entry(owner).or_default().ranges = ranges;
-        inner.send_locks(&locks, owner, None).await
+        inner.locks.send_locks(&locks, owner, None).await
     }
 
     /// Releases the locks of `owner` in `range`. Sends no request if the owner has none. The last
@@ -144,21 +144,17 @@ impl File {
     /// [`Error`]. The client still releases the locks once it can reach the server.
     pub async fn unlock(&self, owner: LockOwner, range: Range<u64>) -> Result<()> {
         let (inner, owner) = (&self.client.inner, owner.id());
-        let locks = inner.locks.files.borrow().get(&self.fid()).cloned();
-        let Some(locks) = locks.filter(|locks| locks.owners.borrow().contains_key(&owner)) else {
-            return Ok(());
-        };
+        let Some(locks) = inner.locks.held_by(self.fid(), owner) else { return Ok(()) };
         self.current().write_back_for_unlock().await;
         let _turn = locks.turn.acquire(1).await;
         let ranges = ranges::replace(&locks.ranges(owner), &range, None);
         locks.owners.borrow_mut().entry(owner).or_default().ranges = ranges;
-        inner.send_locks(&locks, owner, None).await.map(drop)
+        inner.locks.send_locks(&locks, owner, None).await.map(drop)
     }
 
     /// True if `owner` holds a lock in this file, or may hold one.
     pub fn has_locks(&self, owner: LockOwner) -> bool {
-        let files = self.client.inner.locks.files.borrow();
-        files.get(&self.fid()).is_some_and(|locks| locks.owners.borrow().contains_key(&owner.id()))
+        self.client.inner.locks.held_by(self.fid(), owner.id()).is_some()
     }
 
     /// Returns a lock that conflicts with `lock`, as `F_GETLK` does.
