@@ -29,7 +29,7 @@ use crate::read::cache::PgCache;
 use crate::read::cache_share::Readers;
 use crate::read::read_through::BackingReader;
 use crate::read::readahead::ReadAhead;
-use crate::tree_cache::CacheUser;
+use crate::tree_cache::TreeClient;
 use crate::write::Writer;
 use crate::write::store::GroupStore;
 
@@ -70,7 +70,6 @@ pub(crate) struct Inner {
     /// True if new opens are strict.
     pub is_strict: Cell<bool>,
     pub name_hints: NameHints,
-    pub trees: CacheUser,
     /// When a residency operation of this client last moved data or ended.
     pub operation_progressed_at: Cell<Instant>,
     /// The time to fetch a segment.
@@ -87,6 +86,7 @@ pub(crate) struct Inner {
     pub writer: Rc<Writer>,
     pub holders: Rc<Holders>,
     pub locks: Rc<Locks>,
+    pub trees: Rc<TreeClient>,
 }
 
 impl Client {
@@ -146,6 +146,8 @@ impl Client {
         });
         let (files, groups, writer) = write_path.expect("set by the closure");
         let locks = Rc::new(Locks::new(&rpc, &session, &files));
+        let trees =
+            Rc::new(TreeClient::new(&rpc, &session, &options, &buffers, &namespace, &files));
         let inner = Inner {
             rpc,
             session,
@@ -153,7 +155,6 @@ impl Client {
             is_strict: Cell::new(false),
             is_scratch: Cell::new(false),
             name_hints: NameHints::default(),
-            trees: CacheUser::new(),
             operation_progressed_at: Cell::new(Instant::ZERO),
             read_latency: BaseLatency::default(),
             cache,
@@ -168,6 +169,7 @@ impl Client {
             writer,
             holders,
             locks,
+            trees,
             options: options.clone(),
         };
         let credentials = Rc::new(options.credentials.clone());
@@ -256,9 +258,17 @@ impl Inner {
         self.rpc.rt()
     }
 
+    /// Returns the claims and leases, and closes the session, which ends all opens.
+    pub async fn end_session(self: &Rc<Self>) {
+        Box::pin(self.holders.release_claims()).await;
+        self.trees.forget_local_opens();
+        self.trees.return_leases().await;
+        self.session.close().await;
+    }
+
     /// Writes back every file.
     pub async fn flush_all(self: &Rc<Self>) -> Result<()> {
-        let uncreated = Box::pin(self.register_local_writers()).await;
+        let uncreated = Box::pin(self.trees.register_local_writers()).await;
         let mut result = uncreated.into_iter().next().map_or(Ok(()), |(_, error)| Err(error));
         let nodes: Vec<Rc<Inode>> = self.inodes.borrow().values().cloned().collect();
         for inode in &nodes {

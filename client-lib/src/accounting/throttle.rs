@@ -136,9 +136,14 @@ impl Client {
         if self.inner.throttle.has_rules() {
             Box::pin(self.admit_op(&mut op)).await?;
         }
-        if self.inner.may_have_trees() {
+        if self.inner.trees.may_have_trees() {
             let with_trees = || {
-                self.inner.namespace_op_with_trees(&self.credentials, op, detail, self.registers)
+                self.inner.trees.namespace_op_with_trees(
+                    &self.credentials,
+                    op,
+                    detail,
+                    self.registers,
+                )
             };
             return bb_runtime::boxed(with_trees).await;
         }

@@ -86,8 +86,8 @@ impl Client {
         if inner.throttle.has_rules() {
             Box::pin(self.admit_op(&mut op)).await?;
         }
-        if let Some(base) = base.filter(|_| inner.may_have_trees()) {
-            Box::pin(inner.verify_ancestor(&self.credentials, base.fid.into())).await?;
+        if let Some(base) = base.filter(|_| inner.trees.may_have_trees()) {
+            Box::pin(inner.trees.verify_ancestor(&self.credentials, base.fid.into())).await?;
         }
         let tracking = Tracking { lease: Some((ticket.holder, known)), ..Tracking::default() };
         let build = || op.clone();

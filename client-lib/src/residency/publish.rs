@@ -98,7 +98,7 @@ impl Client {
     /// [`Error`](crate::Error).
     #[doc(hidden)]
     pub async fn is_in_tree(&self, place: Place<'_>) -> Result<bool> {
-        Ok(self.inner.may_have_trees() && self.lookup(place).await?.handle.tree().is_some())
+        Ok(self.inner.trees.may_have_trees() && self.lookup(place).await?.handle.tree().is_some())
     }
 
     /// True if `handle` belongs to a write-back tree that has ended.

@@ -105,10 +105,10 @@ impl Client {
         {
             return None;
         }
-        let resolver = Resolver::new(inner, &self.credentials).await;
+        let resolver = Resolver::new(&inner.trees, &self.credentials).await;
         let (tree, directory, name) = resolver.parent(base, path).await?.ok()?;
         let (cache, fid) = (resolver.cache.clone(), directory.fid.into());
-        inner.take_lease(&cache, tree).await;
+        inner.trees.take_lease(&cache, tree).await;
         if !inner.trees.opens.has_room()
             || name.contains(&b'/')
             || name.contains(&0)
@@ -136,7 +136,7 @@ impl Client {
             index: 0,
         };
         let pinned = state.remember(&self.credentials, &step, found.clone(), Vec::new());
-        let id = state.add_use(inner, &step, found.handle.fid.into(), true);
+        let id = state.add_use(inner.rt(), &step, found.handle.fid.into(), true);
         drop(state);
         let home = inner.rpc.record_partition(found.handle.fid.into());
         let room = inner.options.inline_bytes_max.min(DEFERRED_BYTES_MAX)

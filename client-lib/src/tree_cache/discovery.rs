@@ -8,10 +8,9 @@ use bb_proto::tree::{TreeAction, TreeInfo, TreeMode, TreeReply, TreeRequest, Tre
 use bb_proto::{Kind, meta};
 use bb_runtime::Instant;
 
-use super::State;
 use super::routes::{Tree, components};
 use super::store::Store;
-use crate::client::Inner;
+use super::{State, TreeClient};
 
 /// How long a call waits for the list, and the pause before another attempt.
 const LIST_TIME: Duration = Duration::from_secs(1);
@@ -53,32 +52,31 @@ impl State {
     }
 }
 
-impl Inner {
+impl TreeClient {
     /// False if no call needs to consult the cache.
     pub(crate) fn may_have_trees(&self) -> bool {
         self.session.trees.get() != 0
-            || self.trees.discovery.listed.get() != 0
-            || !self.trees.cache.borrow().lock().trees.is_empty()
+            || self.discovery.listed.get() != 0
+            || !self.cache.borrow().lock().trees.is_empty()
     }
 
     /// Fetches the list if it has changed.
     pub(super) async fn discover_trees(&self) {
-        let (Discovery { listed, attempt }, wanted) =
-            (&self.trees.discovery, self.session.trees.get());
+        let (Discovery { listed, attempt }, wanted) = (&self.discovery, self.session.trees.get());
         let (attempted, retry_at) = attempt.get();
         if wanted == listed.get()
-            || wanted == attempted && self.rt().now() < retry_at
-            || self.trees.cache().lock().store.bytes_max() == 0
+            || wanted == attempted && self.rpc.rt().now() < retry_at
+            || self.cache().lock().store.bytes_max() == 0
         {
             return;
         }
-        attempt.set((wanted, self.rt().now() + 2 * LIST_TIME));
-        let fetch = Box::pin(self.rt().timeout(LIST_TIME, self.active_trees()));
+        attempt.set((wanted, self.rpc.rt().now() + 2 * LIST_TIME));
+        let fetch = Box::pin(self.rpc.rt().timeout(LIST_TIME, self.active_trees()));
         if let Ok(Some(trees)) = fetch.await {
             listed.set(digest(
                 trees.iter().map(|tree| bb_proto::tree::revision(tree.id, tree.moved_at)),
             ));
-            self.trees.cache().lock().set_trees(&trees);
+            self.cache().lock().set_trees(&trees);
         }
     }
 

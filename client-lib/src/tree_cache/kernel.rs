@@ -1,6 +1,5 @@
 //! Serves a mount: answers that the kernel may keep, and the ancestors of roots.
 
-use std::rc::Rc;
 use std::time::Duration;
 
 use bb_proto::Fid;
@@ -10,8 +9,7 @@ use bb_runtime::Instant;
 
 use super::routes::{Route, Step, is_about};
 use super::store::{Key, Origin, Topic};
-use super::{State, TreeCache};
-use crate::client::Inner;
+use super::{State, TreeCache, TreeClient};
 use crate::error::{Error, Result};
 use crate::namespace::ReplyDetail;
 use crate::namespace::place::{Entry, Handle, Place};
@@ -125,16 +123,12 @@ impl TreeCache {
     }
 }
 
-impl Inner {
+impl TreeClient {
     /// Fails if a request leaves the cached path to a root at a directory that was moved directly.
     /// Outside trees, such a change must show at once.
-    pub(crate) async fn verify_ancestor(
-        self: &Rc<Self>,
-        caller: &Credentials,
-        directory: Fid,
-    ) -> Result<()> {
-        let cache = self.trees.cache();
-        let Some(path) = cache.lock().path_in_doubt(directory, self.rt().now()) else {
+    pub(crate) async fn verify_ancestor(&self, caller: &Credentials, directory: Fid) -> Result<()> {
+        let cache = self.cache();
+        let Some(path) = cache.lock().path_in_doubt(directory, self.rpc.rt().now()) else {
             return Ok(());
         };
         let op = NamespaceOp::Lookup(OpPath { path, no_follow: true });
@@ -148,9 +142,9 @@ impl Inner {
         if !has_moved {
             return Ok(());
         }
-        let resolved_anew_at = cache.lock().stop_serving(directory, self.rt().now());
+        let resolved_anew_at = cache.lock().stop_serving(directory, self.rpc.rt().now());
         // The kernel retries only once, and may rightly arrive here again, by the new name.
-        self.rt().sleep_until(resolved_anew_at).await;
+        self.rpc.rt().sleep_until(resolved_anew_at).await;
         Err(Error::errno_of(libc::ESTALE, "a directory was moved on the backing file system"))
     }
 }

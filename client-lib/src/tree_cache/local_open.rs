@@ -14,6 +14,7 @@ use bb_proto::lease::{CONTENTS_BYTES_MAX, file_key, listing_key, name_key};
 use bb_proto::meta::{
     Attributes, FileHandle, FoundEntry, NamespaceOp, NamespaceReply, OpPath, WHOLE_FILE,
 };
+use bb_runtime::Rt;
 use bb_runtime::sync::Semaphore;
 use futures_channel::mpsc::{UnboundedReceiver, unbounded};
 use futures_channel::oneshot;
@@ -27,8 +28,8 @@ use super::query::Resolver;
 use super::resolve::{Resolved, verdict};
 use super::routes::{Step, is_about, kind_of};
 use super::store::{Cached, Key, Topic};
-use super::{State, TreeCache};
-use crate::client::{Client, Inner};
+use super::{State, TreeCache, TreeClient};
+use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::file::File;
 use crate::file::inode::Inode;
@@ -60,20 +61,6 @@ pub struct LocalOpens {
 }
 
 impl LocalOpens {
-    /// Registers the opens that have made a file, for a process that forks, calls exec or ends.
-    pub async fn register_writers(&self) -> Vec<(Fid, Error)> {
-        let mut opens: Vec<_> = self.all.borrow().iter().filter_map(Weak::upgrade).collect();
-        opens.retain(|open| open.deferred.is_some() && open.is_unregistered());
-        let register = async |open: Rc<LocalOpen>| {
-            open.register().await.err().map(|error| (open.handle.fid(), error))
-        };
-        join_all(opens.into_iter().map(register)).await.into_iter().flatten().collect()
-    }
-
-    pub fn clear(&self) {
-        self.all.take();
-    }
-
     pub fn has_room(&self) -> bool {
         let mut all = self.all.borrow_mut();
         let needs_sweeps =
@@ -111,8 +98,8 @@ impl State {
     }
 
     /// Lets the cache's own changes in a write-back tree find a local open. Returns its id.
-    pub fn add_use(&mut self, client: &Inner, step: &Step, file: Fid, is_uncreated: bool) -> u64 {
-        let (id, directory) = (client.rt().random_u64(), step.directory_fid());
+    pub fn add_use(&mut self, rt: &Rt, step: &Step, file: Fid, is_uncreated: bool) -> u64 {
+        let (id, directory) = (rt.random_u64(), step.directory_fid());
         let keys = [name_key(directory, &step.name), file_key(file), listing_key(directory)];
         if self.is_write_back(step.tree) {
             self.exclusive(step.tree)
@@ -308,15 +295,15 @@ impl LocalOpen {
     }
 }
 
-async fn serve_sweeps(client: Weak<Inner>, mut sweeps: UnboundedReceiver<Sweep>) {
+async fn serve_sweeps(client: Weak<TreeClient>, mut sweeps: UnboundedReceiver<Sweep>) {
     while let Some(sweep) = sweeps.next().await {
-        let Some(inner) = client.upgrade() else { return };
+        let Some(client) = client.upgrade() else { return };
         let mut opens: Vec<_> =
-            inner.trees.opens.all.borrow().iter().filter_map(Weak::upgrade).collect();
+            client.opens.all.borrow().iter().filter_map(Weak::upgrade).collect();
         opens
             .retain(|open| open.is_unregistered() && !open.is_valid() || open.has_outdated_pages());
         // A registration that hangs must not hold up the next sweep.
-        inner.rt().spawn(async move {
+        client.rpc.rt().spawn(async move {
             let register = |open: Rc<LocalOpen>| async move { open.end_caching().await };
             stream::iter(opens).for_each_concurrent(REGISTRATIONS_IN_FLIGHT, register).await;
             drop(sweep);
@@ -332,7 +319,8 @@ impl Client {
         flags: i32,
         mode: u32,
     ) -> Option<Result<(File, Entry)>> {
-        if !self.inner.may_have_trees() || self.inner.is_strict.get() || place.path().is_err() {
+        if !self.inner.trees.may_have_trees() || self.inner.is_strict.get() || place.path().is_err()
+        {
             return None;
         }
         if flags & libc::O_CREAT != 0 {
@@ -357,7 +345,7 @@ impl Client {
         if !self.inner.trees.opens.is_subscribed.replace(true) {
             let (sender, sweeps) = unbounded();
             self.inner.trees.cache().lock().clients.push(sender);
-            self.inner.rt().spawn(serve_sweeps(Rc::downgrade(&self.inner), sweeps));
+            self.inner.rt().spawn(serve_sweeps(Rc::downgrade(&self.inner.trees), sweeps));
         }
     }
 
@@ -391,7 +379,7 @@ impl Client {
 
     async fn open_locally(&self, place: Place<'_>, flags: i32) -> Option<Result<(File, Entry)>> {
         let (inner, opens, (base, path)) = (&self.inner, &self.inner.trees.opens, place.parts());
-        let resolver = Resolver::new(inner, &self.credentials).await;
+        let resolver = Resolver::new(&inner.trees, &self.credentials).await;
         let follows = !place.no_follow() && flags & libc::O_NOFOLLOW == 0;
         if let Some(Ok((tree, directory, name))) = resolver.parent(base, path).await
             && !name.is_empty()
@@ -425,7 +413,7 @@ impl Client {
         if kind_of(&found) != libc::S_IFREG || !holds(is_complete, "cached contents are complete") {
             return None;
         }
-        let id = state.add_use(inner, &step, found.handle.fid.into(), false);
+        let id = state.add_use(inner.rt(), &step, found.handle.fid.into(), false);
         drop(state);
         let handle = FileHandle {
             capability,
@@ -481,15 +469,25 @@ impl File {
     }
 }
 
-impl Inner {
-    /// See [`LocalOpens::register_writers`].
+impl TreeClient {
+    /// Registers the opens that have made a file, for a process that forks, calls exec or ends.
     pub(crate) async fn register_local_writers(&self) -> Vec<(Fid, Error)> {
-        self.trees.opens.register_writers().await
+        let mut opens: Vec<_> = self.opens.all.borrow().iter().filter_map(Weak::upgrade).collect();
+        opens.retain(|open| open.deferred.is_some() && open.is_unregistered());
+        let register = async |open: Rc<LocalOpen>| {
+            open.register().await.err().map(|error| (open.handle.fid(), error))
+        };
+        join_all(opens.into_iter().map(register)).await.into_iter().flatten().collect()
+    }
+
+    /// Ends the sweeps of all local opens, for a session that ends.
+    pub(crate) fn forget_local_opens(&self) {
+        self.opens.all.take();
     }
 
     /// The files whose deferred create has no reply, each with a timeout.
     pub(crate) fn uncreated_files(&self) -> Vec<(Fid, Error)> {
-        let opens = self.trees.opens.all.borrow();
+        let opens = self.opens.all.borrow();
         let uncreated = opens.iter().filter_map(Weak::upgrade).filter(|open| open.is_uncreated());
         uncreated
             .map(|open| {

@@ -21,6 +21,7 @@ mod tests;
 mod watch;
 
 use std::cell::RefCell;
+use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bb_runtime::Instant;
@@ -34,8 +35,14 @@ use self::lease::Leases;
 use self::local_open::{LocalOpens, Sweep};
 use self::routes::Tree;
 use self::store::{Cached, Key, Store, Topic};
+use crate::buffers::Buffers;
 use crate::client::Client;
+use crate::connection::rpc::Rpc;
+use crate::connection::session::Session;
 use crate::namespace::place::Place;
+use crate::namespace::sender::NamespaceSender;
+use crate::open_files::OpenFiles;
+use crate::options::ClientOptions;
 
 pub use self::kernel::KernelAnswer;
 pub(crate) use self::local_open::LocalOpen;
@@ -131,15 +138,34 @@ impl State {
 }
 
 /// One client's use of a [`TreeCache`].
-pub(crate) struct CacheUser {
+pub(crate) struct TreeClient {
+    rpc: Rpc,
+    session: Rc<Session>,
+    options: Rc<ClientOptions>,
+    buffers: Rc<Buffers>,
+    namespace: Rc<NamespaceSender>,
+    files: Rc<OpenFiles>,
     cache: RefCell<TreeCache>,
     discovery: Discovery,
     opens: LocalOpens,
 }
 
-impl CacheUser {
-    pub fn new() -> Self {
+impl TreeClient {
+    pub fn new(
+        rpc: &Rpc,
+        session: &Rc<Session>,
+        options: &Rc<ClientOptions>,
+        buffers: &Rc<Buffers>,
+        namespace: &Rc<NamespaceSender>,
+        files: &Rc<OpenFiles>,
+    ) -> Self {
         Self {
+            rpc: rpc.clone(),
+            session: session.clone(),
+            options: options.clone(),
+            buffers: buffers.clone(),
+            namespace: namespace.clone(),
+            files: files.clone(),
             cache: RefCell::new(TreeCache::new(DEFAULT_MIB << 20)),
             discovery: Discovery::default(),
             opens: LocalOpens::default(),

@@ -1,7 +1,6 @@
 //! Sends operations in write-back trees so that the cache's exclusive leases continue. Any other
 //! request counts as that of another client, and ends the leases that it meets.
 
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,8 +14,7 @@ use super::query::Resolver;
 use super::resolve::verdict;
 use super::routes::{Step, components, kind_of};
 use super::store::{Key, Topic};
-use super::{State, TreeCache};
-use crate::client::Inner;
+use super::{State, TreeCache, TreeClient};
 use crate::error::{Error, Result};
 use crate::namespace::{ReplyDetail, Tracking};
 
@@ -199,8 +197,10 @@ impl Resolver<'_> {
             is_outside: false,
         };
         let mut state = self.cache.lock();
-        let cached = state
-            .valid_answer(&Key::new(&step, Topic::Entry, self.caller), self.client.rt().now())?;
+        let cached = state.valid_answer(
+            &Key::new(&step, Topic::Entry, self.caller),
+            self.client.rpc.rt().now(),
+        )?;
         let entry = cached.answer.entry.clone().filter(|entry| kind_of(entry) == libc::S_IFREG)?;
         let file = file_key(entry.handle.fid.into());
         let is_open = state.exclusive(tree).uses.values().any(|local| local.keys[1] == file);
@@ -224,14 +224,14 @@ impl Resolver<'_> {
             }
             exclusive.recall(&files);
         }
-        let _ = self.client.rt().timeout(LEASE, self.cache.sweep()).await;
+        let _ = self.client.rpc.rt().timeout(LEASE, self.cache.sweep()).await;
     }
 }
 
-impl Inner {
+impl TreeClient {
     /// Sends an operation. In a write-back tree, its paths start at handles where possible.
     pub(super) async fn send_tracked(
-        self: &Rc<Self>,
+        &self,
         resolver: &Resolver<'_>,
         op: Op,
         detail: ReplyDetail,
@@ -245,7 +245,7 @@ impl Inner {
     }
 
     async fn try_tracked(
-        self: &Rc<Self>,
+        &self,
         resolver: &Resolver<'_>,
         op: &Op,
         detail: ReplyDetail,
@@ -286,7 +286,7 @@ impl Inner {
     }
 
     async fn send_own(
-        self: &Rc<Self>,
+        &self,
         resolver: &Resolver<'_>,
         (op, plain): (Op, &Op),
         subjects: &[Subject],

@@ -11,16 +11,15 @@ use bb_proto::meta::{self, Credentials};
 use bb_proto::{Code, Kind};
 use bb_transport::CallError;
 
-use super::TreeCache;
 use super::own_changes::DIRECTORY_TIME;
 use super::routes::{Step, kind_of};
 use super::store::{Cached, Key, Topic};
-use crate::client::Inner;
+use super::{TreeCache, TreeClient};
 use crate::connection::rpc::Request;
 
 /// Serves one call of one user.
 pub struct Resolver<'a> {
-    pub client: &'a Inner,
+    pub client: &'a TreeClient,
     pub cache: TreeCache,
     pub caller: &'a Credentials,
     /// The call registers a local open, and must not wait for that.
@@ -28,14 +27,14 @@ pub struct Resolver<'a> {
 }
 
 impl<'a> Resolver<'a> {
-    pub async fn new(client: &'a Inner, caller: &'a Credentials) -> Self {
+    pub async fn new(client: &'a TreeClient, caller: &'a Credentials) -> Self {
         client.discover_trees().await;
-        Self { client, cache: client.trees.cache(), caller, registers: false }
+        Self { client, cache: client.cache(), caller, registers: false }
     }
 
     pub async fn ask(&self, step: &Step, topic: Topic) -> Option<Arc<Cached>> {
         let (is_lookup, key) = (topic == Topic::Entry, Key::new(step, topic, self.caller));
-        let known = self.cache.lock().valid_answer(&key, self.client.rt().now());
+        let known = self.cache.lock().valid_answer(&key, self.client.rpc.rt().now());
         let cached = match known {
             Some(cached) => cached,
             None => Box::pin(self.fetch(step, key)).await?,
@@ -55,7 +54,7 @@ impl<'a> Resolver<'a> {
             }
             self.settle(step.tree, &[name_key(directory, &step.name)], false).await;
         }
-        let sent_at = self.client.rt().now();
+        let sent_at = self.client.rpc.rt().now();
         let (holder, version, own, is_leased) = {
             let mut state = self.cache.lock();
             let (id, lease) =
@@ -81,7 +80,7 @@ impl<'a> Resolver<'a> {
         version: Version,
         holder: u64,
     ) -> Option<(Answer, Vec<u8>)> {
-        let Inner { rpc, session, buffers, namespace, .. } = self.client;
+        let TreeClient { rpc, session, buffers, namespace, .. } = self.client;
         let query = Query {
             tree: step.tree,
             version,
@@ -111,7 +110,7 @@ impl<'a> Resolver<'a> {
             Err(CallError::Refused(failure, _)) if failure.kind() != Code::Fenced => return None,
             Err(_) => {
                 let rpc = rpc.clone();
-                self.client.rt().spawn(async move { rpc.refresh_map().await });
+                self.client.rpc.rt().spawn(async move { rpc.refresh_map().await });
                 return None;
             }
         };

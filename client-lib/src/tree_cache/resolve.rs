@@ -1,6 +1,5 @@
 //! Resolves paths, and builds the replies to read-only namespace operations.
 
-use std::rc::Rc;
 use std::sync::Arc;
 
 use bb_proto::lease::{Answer, CONTENTS_BYTES_MAX, Question};
@@ -8,10 +7,10 @@ use bb_proto::meta::{
     Credentials, FileHandle, FoundEntry, NamespaceOp, NamespaceReply, SignedHandle,
 };
 
+use super::TreeClient;
 use super::query::Resolver;
 use super::routes::{Route, Step, components, is_about, kind_of};
 use super::store::{Cached, Key, Topic};
-use crate::client::Inner;
 use crate::error::{Error, Result};
 use crate::namespace::ReplyDetail;
 
@@ -110,7 +109,7 @@ impl Resolver<'_> {
         let key = Key::new(&step, Topic::Entry, self.caller);
         {
             let mut state = self.cache.lock();
-            if state.valid_answer(&key, self.client.rt().now()).is_some() {
+            if state.valid_answer(&key, self.client.rpc.rt().now()).is_some() {
                 return true;
             }
             let lease = state.leases.get_mut(step.tree);
@@ -145,7 +144,8 @@ impl Resolver<'_> {
         };
         match self.resolve(base, path, follows).await {
             None if matches!(op, Op::Lookup(_) | Op::GetXattr(_)) => {
-                let step = self.cache.lock().ancestor_step(base, path, self.client.rt().now())?;
+                let step =
+                    self.cache.lock().ancestor_step(base, path, self.client.rpc.rt().now())?;
                 Some(Resolved { cached: self.ask(&step, Topic::Entry).await?, step })
             }
             resolved => resolved,
@@ -208,7 +208,7 @@ impl Resolver<'_> {
     }
 
     fn is_valid(&self, step: &Step, cached: &Cached) -> bool {
-        let (state, now) = (self.cache.lock(), self.client.rt().now());
+        let (state, now) = (self.cache.lock(), self.client.rpc.rt().now());
         let lease = state.leases.by_tree().get(&step.tree).filter(|_| cached.is_cacheable());
         lease.is_some_and(|lease| lease.covers(cached, now))
     }
@@ -242,10 +242,10 @@ fn by_handle(entry: &FoundEntry, mut op: NamespaceOp) -> NamespaceOp {
     crate::Place::Handle(&crate::Entry::new(entry.clone()).handle).wrap(None, op)
 }
 
-impl Inner {
+impl TreeClient {
     /// Runs a namespace operation in a cluster that has trees.
     pub(crate) async fn namespace_op_with_trees(
-        self: &Rc<Self>,
+        &self,
         caller: &Credentials,
         op: NamespaceOp,
         detail: ReplyDetail,

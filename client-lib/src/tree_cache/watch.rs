@@ -1,6 +1,5 @@
 //! Takes, renews and returns leases, and acknowledges recalls.
 
-use std::rc::Rc;
 use std::time::Duration;
 
 use bb_proto::lease::{LEASE, LEASE_ID_MASK, Version, WAIT_MAX, Watch, WatchReply, owner_of};
@@ -9,10 +8,10 @@ use bb_runtime::Instant;
 use futures_channel::oneshot;
 use futures_util::future::join_all;
 
-use super::TreeCache;
 use super::invariant::holds;
 use super::lease::Lease;
-use crate::client::{Client, Inner};
+use super::{TreeCache, TreeClient};
+use crate::client::Client;
 use crate::connection::rpc::{Request, Rpc};
 
 /// An unused lease is returned after this time, because every change in the tree waits for it.
@@ -110,17 +109,17 @@ impl Drop for Watcher {
     }
 }
 
-impl Inner {
+impl TreeClient {
     /// Takes the lease of a tree, unless a task keeps it already. Waits only for the first attempt.
     pub(super) async fn take_lease(&self, cache: &TreeCache, tree: u64) {
         let attempted = {
             let mut state = cache.lock();
             while state.id == 0 {
-                state.id = self.rt().random_u64() & !LEASE_ID_MASK;
+                state.id = self.rpc.rt().random_u64() & !LEASE_ID_MASK;
             }
             let id = state.id;
             let lease = state.leases.of(tree);
-            lease.used_at = self.rt().now();
+            lease.used_at = self.rpc.rt().now();
             if lease.holder.is_none() {
                 let has_ended = lease.expires == Instant::ZERO && lease.waiters.is_none();
                 if !holds(has_ended, "a lease ends before the next one starts") {
@@ -130,7 +129,7 @@ impl Inner {
                 let holder = id | u64::from(lease.count);
                 (lease.holder, lease.waiters) = (Some(holder), Some(Vec::new()));
                 let watcher = Watcher { rpc: self.rpc.clone(), cache: cache.clone(), tree, holder };
-                self.rt().spawn(watcher.run());
+                self.rpc.rt().spawn(watcher.run());
             }
             let Some(waiters) = &mut lease.waiters else { return };
             let (waiter, attempted) = oneshot::channel();
@@ -138,25 +137,17 @@ impl Inner {
             attempted
         };
         // The task may belong to another client, whose executor may stop.
-        let _ = self.rt().timeout(REPLY_TIME, attempted).await;
+        let _ = self.rpc.rt().timeout(REPLY_TIME, attempted).await;
     }
 
-    async fn return_leases(&self) {
-        let cache = self.trees.cache();
+    pub(crate) async fn return_leases(&self) {
+        let cache = self.cache();
         let release = |(tree, lease): (&u64, &Lease)| {
             let (rpc, cache) = (self.rpc.clone(), cache.clone());
             Some(Watcher { rpc, cache, tree: *tree, holder: lease.holder? }.release())
         };
         let releases: Vec<_> = cache.lock().leases.by_tree().iter().filter_map(release).collect();
         join_all(releases).await;
-    }
-
-    /// Returns the claims and leases, and closes the session, which ends all opens.
-    pub(crate) async fn end_session(self: &Rc<Self>) {
-        Box::pin(self.holders.release_claims()).await;
-        self.trees.opens.clear();
-        self.return_leases().await;
-        self.session.close().await;
     }
 }
 
@@ -166,6 +157,6 @@ impl Client {
     /// and a later call takes a new lease.
     pub async fn return_leases(&self) {
         Box::pin(self.inner.holders.release_claims()).await;
-        self.inner.return_leases().await;
+        self.inner.trees.return_leases().await;
     }
 }

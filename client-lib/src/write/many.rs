@@ -51,7 +51,8 @@ impl Client {
         patience: Duration,
         note_progress: impl Fn(),
     ) -> Vec<(Fid, Error)> {
-        let created = self.inner.rt().timeout(patience, self.inner.register_local_writers()).await;
+        let created =
+            self.inner.rt().timeout(patience, self.inner.trees.register_local_writers()).await;
         let (rt, mut left) = (self.inner.rt(), self.inner.inodes.select(Inode::is_unsaved));
         let start = |inode: &Rc<Inode>| {
             let (inner, inode) = (self.inner.clone(), inode.clone());
@@ -59,7 +60,7 @@ impl Client {
         };
         let mut results = pin!(left.iter().map(start).collect::<FuturesUnordered<_>>());
         let (mut failed, mut least, mut deadline) = (
-            created.unwrap_or_else(|_| self.inner.uncreated_files()),
+            created.unwrap_or_else(|_| self.inner.trees.uncreated_files()),
             usize::MAX,
             rt.now() + patience,
         );
