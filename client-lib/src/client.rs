@@ -1,6 +1,6 @@
-//! The client: the state that all its files share.
+//! The client, and the parts that all its files share.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::rc::Rc;
 
 use bb_pgio::{Limits, PgIo, PgStats};
@@ -24,11 +24,7 @@ use crate::namespace::name_hints::NameHints;
 use crate::namespace::sender::NamespaceSender;
 use crate::open_files::{OpenFiles, reclaim_opens};
 use crate::options::ClientOptions;
-use crate::pace::BaseLatency;
-use crate::read::cache::PgCache;
-use crate::read::cache_share::Readers;
-use crate::read::read_through::BackingReader;
-use crate::read::readahead::ReadAhead;
+use crate::read::Reader;
 use crate::tree_cache::TreeClient;
 use crate::write::Writer;
 use crate::write::store::GroupStore;
@@ -60,6 +56,7 @@ pub struct Client {
     pub(crate) registers: bool,
 }
 
+/// Holds the parts of a client, and coordinates the calls that concern all files.
 pub(crate) struct Inner {
     pub rpc: Rpc,
     pub session: Rc<Session>,
@@ -72,21 +69,17 @@ pub(crate) struct Inner {
     pub name_hints: NameHints,
     /// When a residency operation of this client last moved data or ended.
     pub operation_progressed_at: Cell<Instant>,
-    /// The time to fetch a segment.
-    pub read_latency: BaseLatency,
-    pub cache: Rc<PgCache>,
-    pub readers: Readers<RefCell<ReadAhead>>,
     pub throttle: Rc<Throttle>,
     pub buffers: Rc<Buffers>,
     pub inodes: Rc<InodeTable>,
     pub namespace: Rc<NamespaceSender>,
-    pub backing: BackingReader,
     pub files: Rc<OpenFiles>,
     pub groups: Rc<GroupStore>,
     pub writer: Rc<Writer>,
     pub holders: Rc<Holders>,
     pub locks: Rc<Locks>,
     pub trees: Rc<TreeClient>,
+    pub reader: Rc<Reader>,
 }
 
 impl Client {
@@ -112,7 +105,6 @@ impl Client {
         let options = Rc::new(options);
         let rpc = Rpc::connect(rt.clone(), pool.clone(), caller, addresses, &options).await?;
         check_slice(&rpc.map(), &options)?;
-        let cache = rpc.cache().clone();
         let session = Session::open(rpc.clone(), options.clone()).await?;
         let limits = Limits {
             operation_timeout: options.command_timeout,
@@ -124,7 +116,6 @@ impl Client {
         let buffers = Rc::new(Buffers::new(&rpc, &io, &options, share.max(4 << 20)));
         let inodes = Rc::new(InodeTable::new(rpc.payers()));
         let namespace = Rc::new(NamespaceSender::new(&rpc, &session));
-        let backing = BackingReader::new(&rpc, &options, &buffers);
         // A reopen and a commit call the holders, which in turn write files back.
         let mut write_path = None;
         let holders = Rc::new_cyclic(|holders| {
@@ -148,6 +139,8 @@ impl Client {
         let locks = Rc::new(Locks::new(&rpc, &session, &files));
         let trees =
             Rc::new(TreeClient::new(&rpc, &session, &options, &buffers, &namespace, &files));
+        let reader =
+            Rc::new(Reader::new(&rpc, &session, &io, &options, &throttle, &buffers, &files));
         let inner = Inner {
             rpc,
             session,
@@ -156,20 +149,17 @@ impl Client {
             is_scratch: Cell::new(false),
             name_hints: NameHints::default(),
             operation_progressed_at: Cell::new(Instant::ZERO),
-            read_latency: BaseLatency::default(),
-            cache,
-            readers: Readers::new(),
             throttle,
             buffers,
             inodes,
             namespace,
-            backing,
             files,
             groups,
             writer,
             holders,
             locks,
             trees,
+            reader,
             options: options.clone(),
         };
         let credentials = Rc::new(options.credentials.clone());
@@ -219,7 +209,7 @@ impl Client {
         Counters {
             gets: groups.gets + groups.hedge_gets,
             puts: groups.puts + groups.hedge_puts,
-            kept_bytes_max: self.inner.cache.used_bytes_max(),
+            kept_bytes_max: self.inner.rpc.cache().used_bytes_max(),
             ..self.inner.rpc.counters()
         }
     }
@@ -259,7 +249,7 @@ impl Inner {
     }
 
     /// Returns the claims and leases, and closes the session, which ends all opens.
-    pub async fn end_session(self: &Rc<Self>) {
+    pub async fn end_session(&self) {
         Box::pin(self.holders.release_claims()).await;
         self.trees.forget_local_opens();
         self.trees.return_leases().await;
@@ -267,7 +257,7 @@ impl Inner {
     }
 
     /// Writes back every file.
-    pub async fn flush_all(self: &Rc<Self>) -> Result<()> {
+    pub async fn flush_all(&self) -> Result<()> {
         let uncreated = Box::pin(self.trees.register_local_writers()).await;
         let mut result = uncreated.into_iter().next().map_or(Ok(()), |(_, error)| Err(error));
         let nodes: Vec<Rc<Inode>> = self.inodes.borrow().values().cloned().collect();

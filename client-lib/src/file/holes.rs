@@ -156,6 +156,7 @@ impl File {
             let end = (at | (inner.options.map_piece_bytes - 1)).saturating_add(1).min(range.end);
             let (capability, mut extents) = (self.opened.capability.get(), Vec::new());
             inner
+                .reader
                 .plan(&self.inode, &capability, &(at..end), LookupScope::Forward, &mut extents)
                 .await?;
             let is_buffered = |source: &ExtentSource| matches!(source, ExtentSource::Group { .. });

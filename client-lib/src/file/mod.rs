@@ -164,7 +164,7 @@ impl Client {
             && !was_evicted_meanwhile
             && let Some(start) = &handle.start
         {
-            self.inner.cache_file_start(&inode, start, sent_at);
+            self.inner.reader.cache_file_start(&inode, start, sent_at);
         }
         let file = File {
             client: self.clone(),
@@ -428,7 +428,10 @@ impl File {
             if len == 0 {
                 break 0;
             }
-            file.inner().read(file, offset..end, &mut out[..len], delivery.as_deref_mut()).await?;
+            file.inner()
+                .reader
+                .read(file, offset..end, &mut out[..len], delivery.as_deref_mut())
+                .await?;
             // The read may have found that another client has truncated the file.
             if end <= file.inode.size() || out[len - 1] != 0 && !file.is_strict.get() {
                 break len;

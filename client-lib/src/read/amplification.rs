@@ -16,8 +16,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use super::cache::{CacheKey, SEGMENT_BYTES};
 use super::map_cache::GrantedGroup;
 use super::readahead::AHEAD_PARALLEL;
-use super::{ExtentSource, ReadExtent, WHOLE_BYTES_MAX, index, segments};
-use crate::client::Inner;
+use super::{ExtentSource, ReadExtent, Reader, WHOLE_BYTES_MAX, index, segments};
 
 /// The smallest unit that a device reads.
 const PAGE_BYTES: usize = 4096;
@@ -108,10 +107,10 @@ fn block_of(descriptor: &GrantedGroup, key: CacheKey) -> Option<usize> {
     (block == (range.end - 1).checked_shr(u32::from(*block_log2))?).then_some(block)
 }
 
-impl Inner {
+impl Reader {
     /// Prefetches the pages of these extents, but no more than will stay cached until they are
     /// read.
-    pub async fn prefetch_pages(self: &Rc<Self>, capability: &Capability, plans: &[ReadExtent]) {
+    pub async fn prefetch_pages(&self, capability: &Capability, plans: &[ReadExtent]) {
         let pages_max = index(self.options.read_cache_bytes / 4) / PAGE_BYTES;
         let (mut wanted, mut small, mut new) = (Vec::new(), Vec::new(), FxHashSet::default());
         for plan in plans {
@@ -135,7 +134,7 @@ impl Inner {
     /// ranges are marked as in flight up front. Otherwise the reader would overtake the prefetch
     /// and request each one separately.
     pub async fn prefetch_vectored(
-        self: &Rc<Self>,
+        &self,
         capability: &Capability,
         wanted: Vec<(Rc<GrantedGroup>, CacheKey)>,
         parallel: usize,

@@ -12,14 +12,13 @@ use bb_pgio::{PgSlice, ReadError};
 use bb_proto::{Member, PAYLOAD_BYTES_MAX, PgBody, PgDescriptor};
 use futures_util::future::{Either, select};
 
-use super::{Fetched, index};
-use crate::client::Inner;
+use super::{Fetched, Reader, index};
 use crate::file::File;
 
 /// How often a waiting read checks whether the cluster map has made its group unreadable.
 const MAP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-impl Inner {
+impl Reader {
     /// Fetches `range` of a file with `read_group`, or else from the backing file system. The
     /// range starts at `pg_offset` in the group.
     pub(super) async fn read_group_or_backing<F>(
@@ -40,7 +39,7 @@ impl Inner {
                 let unreadable = async {
                     let mut has_waited = false;
                     while has_tried || !self.is_unreadable(descriptor, has_waited) {
-                        self.rt().sleep(MAP_POLL_INTERVAL).await;
+                        self.rpc.rt().sleep(MAP_POLL_INTERVAL).await;
                         has_waited = true;
                     }
                 };

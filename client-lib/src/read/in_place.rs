@@ -17,8 +17,7 @@ use futures_util::{StreamExt, stream};
 
 use super::cache::SEGMENT_BYTES;
 use super::readahead::{AccessPattern, ReadAhead};
-use super::{Delivery, ExtentSource, FetchError, ReadExtent, index, segments};
-use crate::client::Inner;
+use super::{Delivery, ExtentSource, FetchError, ReadExtent, Reader, index, segments};
 use crate::error::Result;
 use crate::file::File;
 
@@ -119,7 +118,7 @@ fn add_part(parts: &mut Vec<Part>, extent: &ReadExtent, range: Range<u64>, is_re
     }
 }
 
-impl Inner {
+impl Reader {
     /// The file ranges within an extent that can arrive in place, at most one for each block.
     fn redirectable(&self, extent: &ReadExtent) -> Vec<Range<u64>> {
         let ExtentSource::Group { descriptor, pg_offset } = &extent.source else {
@@ -147,7 +146,7 @@ impl Inner {
     /// Like [`Self::fetch_all`]. After an error it still awaits the parts in flight, because a
     /// server may write to their memory.
     pub(super) async fn fetch_in_place(
-        self: &Rc<Self>,
+        &self,
         file: &File,
         plans: &[ReadExtent],
         range: &Range<u64>,
@@ -218,7 +217,7 @@ impl Inner {
         let capability = descriptor.capability(&capability);
         // SAFETY: the contract of `File::pread_in_place`, which has created the permission.
         let destination = unsafe { Destination::new(out, permission.registered.clone()) };
-        let began = self.rt().cached_now();
+        let began = self.rpc.rt().cached_now();
         let redirect = Some(destination.redirect());
         let Some(fetch) =
             self.io.fetch_redirected(&capability, descriptor, *pg_offset, len, redirect)
@@ -227,11 +226,11 @@ impl Inner {
         };
         let in_pool = fetch.await;
         if in_pool.is_some() {
-            self.read_latency.record(self.rt().cached_now().since(began));
+            self.latency.record(self.rpc.rt().cached_now().since(began));
         }
         let is_early = bb_mutants::Mutant::ReturnLentMemoryEarly.is_active();
         let patience = if is_early { Duration::from_millis(1) } else { WITHDRAWAL_MAX };
-        let withdrawn = self.rt().timeout(patience, destination.withdraw()).await;
+        let withdrawn = self.rpc.rt().timeout(patience, destination.withdraw()).await;
         if is_early && withdrawn.is_err() {
             return Ok(false);
         }

@@ -9,10 +9,10 @@ use bb_proto::meta::{self, FileStart, Lookup};
 use bb_proto::{Capability, Kind, LookupReply, PgBody, PgDescriptor, Records, partition_of};
 use bb_runtime::Instant;
 
+use super::Reader;
 use super::cache::CacheKey;
 use super::map_cache::{GrantedGroup, LookupGuard, MapPage};
 use super::readahead::LookupScope;
-use crate::client::Inner;
 use crate::connection::rpc::Request;
 use crate::error::{Error, Result};
 use crate::file::inode::Inode;
@@ -20,10 +20,10 @@ use crate::file::inode::Inode;
 /// A narrow map lookup covers `map_piece_bytes` divided by this.
 const NARROW_LOOKUP_DIVISOR: u64 = 4;
 
-impl Inner {
+impl Reader {
     /// The page of the fragment map that holds the start of `wanted`.
     pub(super) async fn page(
-        self: &Rc<Self>,
+        &self,
         inode: &Rc<Inode>,
         capability: &Capability,
         wanted: Range<u64>,
@@ -54,7 +54,7 @@ impl Inner {
             reach == LookupScope::Narrow || records.is_some_and(|records| records.end > end);
         let uses_cache = reach != LookupScope::Fresh;
         let now = loop {
-            let now = self.rt().cached_now();
+            let now = self.rpc.rt().cached_now();
             if !uses_cache {
                 break now;
             }

@@ -16,6 +16,7 @@ pub(crate) mod readahead;
 mod retry;
 pub(crate) mod stranded;
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::ops::Range;
@@ -24,23 +25,30 @@ use std::rc::Rc;
 
 use amplification::{Amplification, pages};
 use bb_mutants::Mutant;
-use bb_pgio::{PgSlice, ReadError, ReadOptions};
+use bb_pgio::{PgIo, PgSlice, ReadError, ReadOptions};
 use bb_proto::{Capability, Code, PgBody, PgDescriptor, PgId};
 use bb_runtime::sync::Permit;
-use cache::{CacheKey, FetchGuard, SEGMENT_BYTES};
+use cache::{CacheKey, FetchGuard, PgCache, SEGMENT_BYTES};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use loans::Loans;
 use map_cache::{GrantedGroup, MapPage};
-use read_through::gaps_within;
-use readahead::{AccessPattern, LookupScope};
+use read_through::{BackingReader, gaps_within};
+use readahead::{AccessPattern, LookupScope, ReadAhead};
 use retry::{Retries, StaleExtent};
 
-use crate::client::Inner;
+use self::cache_share::Readers;
+use crate::accounting::throttle::Throttle;
+use crate::buffers::Buffers;
+use crate::connection::rpc::Rpc;
+use crate::connection::session::Session;
 use crate::error::{Error, Result};
 use crate::file::File;
 use crate::file::inode::Inode;
 use crate::helpers::Helpers;
+use crate::open_files::OpenFiles;
+use crate::options::ClientOptions;
+use crate::pace::BaseLatency;
 
 /// Groups up to this size are fetched whole, because the next read is likely to want the rest.
 pub(crate) const WHOLE_BYTES_MAX: u64 = 64 << 10;
@@ -104,7 +112,47 @@ pub(crate) fn index(n: u64) -> usize {
     usize::try_from(n).unwrap_or(usize::MAX)
 }
 
-impl Inner {
+/// Plans reads, fetches their data, and reads ahead.
+pub(crate) struct Reader {
+    rpc: Rpc,
+    session: Rc<Session>,
+    io: PgIo,
+    options: Rc<ClientOptions>,
+    throttle: Rc<Throttle>,
+    buffers: Rc<Buffers>,
+    files: Rc<OpenFiles>,
+    backing: BackingReader,
+    cache: Rc<PgCache>,
+    readers: Readers<RefCell<ReadAhead>>,
+    /// The time to fetch a segment.
+    latency: BaseLatency,
+}
+
+impl Reader {
+    pub fn new(
+        rpc: &Rpc,
+        session: &Rc<Session>,
+        io: &PgIo,
+        options: &Rc<ClientOptions>,
+        throttle: &Rc<Throttle>,
+        buffers: &Rc<Buffers>,
+        files: &Rc<OpenFiles>,
+    ) -> Self {
+        Self {
+            rpc: rpc.clone(),
+            session: session.clone(),
+            io: io.clone(),
+            options: options.clone(),
+            throttle: throttle.clone(),
+            buffers: buffers.clone(),
+            files: files.clone(),
+            backing: BackingReader::new(rpc, options, buffers),
+            cache: rpc.cache().clone(),
+            readers: Readers::new(),
+            latency: BaseLatency::default(),
+        }
+    }
+
     /// Fills `out` with the bytes of `range`, which must be within the file. A strict read that
     /// finds the file to be shorter returns without the bytes, and the caller must repeat it.
     ///
@@ -147,7 +195,7 @@ impl Inner {
         if !inode.is_flushed() {
             return None;
         }
-        let now = self.rt().cached_now();
+        let now = self.rpc.rt().cached_now();
         let page = inode.maps.borrow().get(range.start, now, self.options.map_age_max)?;
         let first = page.fragments.partition_point(|(f, _)| f.end() <= range.start);
         let (fragment, group) = page.fragments.get(first)?;
@@ -210,7 +258,7 @@ impl Inner {
                 continue;
             }
             if round > 0 {
-                Box::pin(retries.prepare(self, &plans)).await?;
+                Box::pin(retries.prepare(&self.rpc, &plans)).await?;
             }
             if file.needs_fresh_size() && plans.last().is_some_and(|last| !last.is_buffered()) {
                 // Ask before the fetch, which would overwrite `out` beyond a new end of the file.
@@ -283,7 +331,7 @@ impl Inner {
         }
         let inode = &file.inode;
         last.filter(|last| !last.is_buffered()).is_some_and(|gap| {
-            let (now, age_max) = (self.rt().cached_now(), self.options.map_age_max);
+            let (now, age_max) = (self.rpc.rt().cached_now(), self.options.map_age_max);
             let page = inode.maps.borrow().get(gap.range.end - 1, now, age_max);
             page.is_none_or(|page| page.fetched > inode.size_requested_at.get())
         })
@@ -291,7 +339,7 @@ impl Inner {
 
     /// Resolves a range into extents and appends them to `plans`.
     pub async fn plan(
-        self: &Rc<Self>,
+        &self,
         inode: &Rc<Inode>,
         capability: &Capability,
         range: &Range<u64>,
@@ -336,7 +384,7 @@ impl Inner {
     }
 
     async fn fetch_all(
-        self: &Rc<Self>,
+        &self,
         file: &File,
         plans: &[ReadExtent],
         range: &Range<u64>,
@@ -395,7 +443,7 @@ impl Inner {
         let mut stale = Vec::new();
         loop {
             let next = match &mut loans {
-                Some(loans) => loans.hold_during(self.rt(), out, gets.next()).await,
+                Some(loans) => loans.hold_during(self.rpc.rt(), out, gets.next()).await,
                 None => gets.next().await,
             };
             let Some((plan, order, _permit, got)) = next else { break };
@@ -468,6 +516,7 @@ impl Inner {
             return 0;
         }
         if let Some(unit) = order.unit_bytes() {
+            debug_assert!(unit <= self.buffers.read_bytes_max(), "a share fits the read budget");
             return unit;
         }
         let len = plan.range.end - plan.range.start;
@@ -475,7 +524,7 @@ impl Inner {
     }
 
     async fn fetch_one(
-        self: &Rc<Self>,
+        &self,
         file: &File,
         plan: &ReadExtent,
         order: AccessPattern,
@@ -517,7 +566,7 @@ impl Inner {
 
     /// Reads a range of a group from the cache, or fetches it as the access pattern dictates.
     async fn read_group(
-        self: &Rc<Self>,
+        &self,
         capability: &Capability,
         descriptor: &PgDescriptor,
         pg_offset: usize,
@@ -563,7 +612,7 @@ impl Inner {
 
     /// Returns a range of a group through the cache: a hit, a fetch in flight, or a new fetch.
     pub async fn fetch_cached(
-        self: &Rc<Self>,
+        &self,
         capability: &Capability,
         descriptor: &PgDescriptor,
         key: CacheKey,
@@ -579,11 +628,11 @@ impl Inner {
         {
             return self.fetch_cached_stripe(capability, descriptor, key, fetching, options).await;
         }
-        let began = self.rt().cached_now();
+        let began = self.rpc.rt().cached_now();
         let (slices, _) =
             self.io.fetch(capability, descriptor, key.from(), key.len(), options).await?;
         if key.is_segment() {
-            self.read_latency.record(self.rt().cached_now().since(began));
+            self.latency.record(self.rpc.rt().cached_now().since(began));
         }
         let slices = Rc::new(slices);
         fetching.done(&slices);
@@ -604,7 +653,7 @@ impl Inner {
     /// Reconstruction needs those anyway, and a sequential reader wants them too, so each is
     /// fetched only once.
     async fn fetch_cached_stripe(
-        self: &Rc<Self>,
+        &self,
         capability: &Capability,
         descriptor: &PgDescriptor,
         key: CacheKey,

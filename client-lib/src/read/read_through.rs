@@ -66,7 +66,7 @@ impl PrimaryOnly {
 }
 
 /// Reads the gaps of files through the servers, and caches them.
-pub(crate) struct BackingReader {
+pub(super) struct BackingReader {
     rpc: Rpc,
     options: Rc<ClientOptions>,
     buffers: Rc<Buffers>,

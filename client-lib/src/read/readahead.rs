@@ -18,8 +18,7 @@ use super::cache::{CacheKey, SEGMENT_BYTES};
 use super::cache_share::CacheShare;
 use super::map_cache::{GrantedGroup, is_later};
 use super::read_through::is_large;
-use super::{ExtentSource, ReadExtent, WHOLE_BYTES_MAX, index, segments};
-use crate::client::Inner;
+use super::{ExtentSource, ReadExtent, Reader, WHOLE_BYTES_MAX, index, segments};
 use crate::file::File;
 use crate::file::inode::Inode;
 use crate::pace::Pace;
@@ -208,38 +207,38 @@ impl ReadAhead {
     }
 
     /// Counts a read, and returns the window that a sequential reader needs and has memory for.
-    fn needed_window(&mut self, client: &Rc<Inner>, inode: &Inode, read: &Range<u64>) -> u64 {
+    fn needed_window(&mut self, reader: &Reader, inode: &Inode, read: &Range<u64>) -> u64 {
         // On a full link, the replies queue behind the data of the whole window. The link then idles
         // once per window, so the window must be long.
-        let latency = self.gap_latency.unwrap_or_else(|| 2 * client.read_latency.get());
-        self.pace.record(read.end - read.start, client.rt().cached_now(), latency);
+        let latency = self.gap_latency.unwrap_or_else(|| 2 * reader.latency.get());
+        self.pace.record(read.end - read.start, reader.rpc.rt().cached_now(), latency);
         if self.amplification.is_high() {
             return AHEAD_BYTES_USUAL;
         }
         // See `Buffers::read_through_budget`.
         let parts = if self.gap_latency.is_some() { 2 } else { 1 };
-        let configured = client.options.read_cache_bytes / parts;
+        let configured = reader.options.read_cache_bytes / parts;
         // The reader of a cached file is fast without any read-ahead.
-        if client.cache.is_stream(inode.size()) {
+        if reader.cache.is_stream(inode.size()) {
             let wanted = match self.cache_share.readers() {
                 1 => self.pace.steady_bytes(),
                 // A window may fill two thirds of its file's share.
                 readers => self.pace.steady_bytes() / 2 * 3 * readers,
             };
-            client.buffers.need_extra_read_bytes((wanted + ROUND_BYTES).saturating_sub(configured));
+            reader.buffers.need_extra_read_bytes((wanted + ROUND_BYTES).saturating_sub(configured));
         }
-        let memory = (configured + client.buffers.extra_read_bytes()).saturating_sub(ROUND_BYTES);
+        let memory = (configured + reader.buffers.extra_read_bytes()).saturating_sub(ROUND_BYTES);
         self.pace.window_bytes().min(memory).max(AHEAD_BYTES_USUAL)
     }
 
     /// Whether the caller's own reads keep the link so busy that readahead would only add a copy.
     /// The peak decays slowly, so that the start of the next batch of a ring counts too.
-    pub fn is_deep(&mut self, client: &Inner, read: &Range<u64>) -> bool {
+    pub fn is_deep(&mut self, reader: &Reader, read: &Range<u64>) -> bool {
         let decayed = self.requested_peak.saturating_sub((read.end - read.start) / 4);
         self.requested_peak = self.requested_bytes.max(decayed);
         let windows = if self.gap_latency.is_some() { 2 } else { 1 };
         let needed = (windows * self.pace.steady_bytes()).max(2 * AHEAD_BYTES_USUAL);
-        let needed = needed.min(client.read_cache_bytes().max(2 * AHEAD_BYTES_USUAL));
+        let needed = needed.min(reader.read_cache_bytes().max(2 * AHEAD_BYTES_USUAL));
         self.requested_peak = self.requested_peak.min(needed + needed / 4);
         self.requested_peak >= needed
     }
@@ -292,7 +291,7 @@ impl ReadAhead {
     }
 }
 
-impl Inner {
+impl Reader {
     /// The present size of the read cache.
     fn read_cache_bytes(&self) -> u64 {
         self.options.read_cache_bytes + self.buffers.extra_read_bytes()
@@ -425,10 +424,11 @@ impl Inner {
         if ranges.is_empty() {
             return;
         }
-        let (inner, capability) = (self.clone(), file.opened.capability.get());
+        let (reader, capability) = (self.clone(), file.opened.capability.get());
         let capability = self.capability_of(&file.inode, &capability);
-        self.rt()
-            .spawn(async move { inner.prefetch_ranges(&capability, ranges, AHEAD_PARALLEL).await });
+        self.rpc.rt().spawn(async move {
+            reader.prefetch_ranges(&capability, ranges, AHEAD_PARALLEL).await;
+        });
     }
 
     fn start_readahead(
@@ -439,33 +439,34 @@ impl Inner {
         reach: LookupScope,
         strided: bool,
     ) {
-        let (inner, inode) = (self.clone(), file.inode.clone());
+        let (reader, inode) = (self.clone(), file.inode.clone());
         let opened = file.opened.clone();
         // The data of a gap is cached with its map page, and a strict read has a page of its own.
         let caches_gaps = !file.is_strict();
-        self.rt().spawn(async move {
-            let capability = inner.capability_of(&inode, &opened.capability.get());
+        self.rpc.rt().spawn(async move {
+            let capability = reader.capability_of(&inode, &opened.capability.get());
             let window = ahead.borrow().window;
             let is_wide = window > AHEAD_BYTES_USUAL && !strided;
             if is_wide {
-                inner.prefetch_map(&inode, capability, wanted[0].end..wanted[0].end + window);
+                reader.prefetch_map(&inode, capability, wanted[0].end..wanted[0].end + window);
             }
             let parallel = if is_wide { usize::MAX } else { AHEAD_PARALLEL };
-            let plans = inner.plan_ahead(&inode, &capability, &wanted, reach).await;
+            let plans = reader.plan_ahead(&inode, &capability, &wanted, reach).await;
             let packed = !strided || are_packed(&plans);
             // Set this before fetching: the next read may want data whose fetch has not started.
             ahead.borrow_mut().packed = strided && packed;
-            let cache_bytes = inner.options.read_cache_bytes;
+            let cache_bytes = reader.options.read_cache_bytes;
             let of_groups = async {
                 if !strided && ahead.borrow_mut().amplification.add(&plans, cache_bytes) {
-                    inner.prefetch_pages(&capability, &plans).await;
+                    reader.prefetch_pages(&capability, &plans).await;
                 } else {
-                    inner.prefetch_extents(&capability, &plans, packed, parallel).await;
+                    reader.prefetch_extents(&capability, &plans, packed, parallel).await;
                 }
             };
-            let (now, generation) = (inner.rt().cached_now(), inode.maps.borrow().generation());
+            let (now, generation) =
+                (reader.rpc.rt().cached_now(), inode.maps.borrow().generation());
             let is_in_time =
-                ahead.borrow_mut().is_in_time(now, generation, inner.options.map_age_max);
+                ahead.borrow_mut().is_in_time(now, generation, reader.options.map_age_max);
             if caches_gaps && is_in_time && plans.iter().any(ReadExtent::is_gap) {
                 let order = match (packed, is_large(&ahead.borrow().last) && !strided) {
                     (_, true) => AccessPattern::Bulk,
@@ -474,9 +475,9 @@ impl Inner {
                 };
                 let reached = || ahead.borrow().last.end;
                 let of_gaps =
-                    inner.backing.read_through_ahead(&inode, &capability, &plans, order, &reached);
+                    reader.backing.read_through_ahead(&inode, &capability, &plans, order, &reached);
                 join(of_groups, of_gaps).await;
-                let took = inner.rt().cached_now().since(now);
+                let took = reader.rpc.rt().cached_now().since(now);
                 let mean = &mut ahead.borrow_mut().gap_latency;
                 // The time of a grown window includes its own queue, which would grow it further.
                 if window <= cache_bytes / 2 || mean.is_none() {
@@ -495,13 +496,13 @@ impl Inner {
     fn prefetch_map(self: &Rc<Self>, inode: &Rc<Inode>, capability: Capability, range: Range<u64>) {
         let end = range.end.min(inode.size());
         let mut at = range.start.max(end >> inode.region_log2 << inode.region_log2);
-        let inner = self.clone();
+        let reader = self.clone();
         let inode = inode.clone();
-        self.rt().spawn(async move {
+        self.rpc.rt().spawn(async move {
             // Ignore errors: the reader gets them when it reads the range.
             while at < end
                 && let Ok(page) =
-                    inner.page(&inode, &capability, at..end, LookupScope::Forward).await
+                    reader.page(&inode, &capability, at..end, LookupScope::Forward).await
             {
                 at = page.described_until(at);
             }
@@ -511,7 +512,7 @@ impl Inner {
     /// Resolves sorted ranges into extents. Regions have different partitions, so their lookups
     /// overlap in time.
     async fn plan_ahead(
-        self: &Rc<Self>,
+        &self,
         inode: &Rc<Inode>,
         capability: &Capability,
         wanted: &[Range<u64>],
@@ -535,7 +536,7 @@ impl Inner {
     /// Prefetches extents: in whole segments if they are contiguous in their group, otherwise only
     /// the extents themselves.
     async fn prefetch_extents(
-        self: &Rc<Self>,
+        &self,
         capability: &Capability,
         plans: &[ReadExtent],
         packed: bool,
@@ -568,7 +569,7 @@ impl Inner {
 
     /// Prefetches ranges with one request each.
     pub async fn prefetch_ranges(
-        self: &Rc<Self>,
+        &self,
         capability: &Capability,
         ranges: Vec<(Rc<GrantedGroup>, CacheKey)>,
         parallel: usize,

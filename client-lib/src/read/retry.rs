@@ -11,8 +11,7 @@ use bb_proto::{Kind, PgDescriptor, PgId, RangeSet, Reader};
 use bb_runtime::Instant;
 
 use super::{ExtentSource, ReadExtent, index};
-use crate::client::Inner;
-use crate::connection::rpc::Request;
+use crate::connection::rpc::{Request, Rpc};
 use crate::error::{Error, Result};
 use crate::file::inode::Inode;
 use crate::helpers::Helpers;
@@ -51,10 +50,10 @@ impl Retries {
 
     /// Prepares the next attempt. If `plans` still list a stale group, its blocks may have moved,
     /// so its home partition is asked to confirm the descriptor.
-    pub async fn prepare(&mut self, inner: &Inner, plans: &[ReadExtent]) -> Result<()> {
-        let deadline = *self.deadline.get_or_insert_with(|| inner.rpc.deadline());
-        if inner.rpc.is_overdue(deadline) {
-            return Err(inner.rpc.timed_out());
+    pub async fn prepare(&mut self, rpc: &Rpc, plans: &[ReadExtent]) -> Result<()> {
+        let deadline = *self.deadline.get_or_insert_with(|| rpc.deadline());
+        if rpc.is_overdue(deadline) {
+            return Err(rpc.timed_out());
         }
         let stale = std::mem::take(&mut self.stale);
         let group = |plan: &ReadExtent| match &plan.source {
@@ -69,7 +68,7 @@ impl Retries {
         let confirmed_before = self.confirmed.len();
         for pg in listed {
             self.confirmed.retain(|known| known.pg != pg);
-            self.confirmed.extend(confirm_descriptor(inner, pg).await?);
+            self.confirmed.extend(confirm_descriptor(rpc, pg).await?);
         }
         // A read can span many groups whose blocks have moved. Confirming one is progress.
         self.attempts += u32::from(self.confirmed.len() <= confirmed_before);
@@ -78,8 +77,8 @@ impl Retries {
                 "the fragment map refers to blocks that no server holds".into(),
             ));
         }
-        inner.rpc.waiting(inner.rpc.wait_until(deadline), Cause::BlocksMoved);
-        inner.rpc.back_off(self.attempts + 1).await;
+        rpc.waiting(rpc.wait_until(deadline), Cause::BlocksMoved);
+        rpc.back_off(self.attempts + 1).await;
         Ok(())
     }
 }
@@ -102,10 +101,10 @@ pub(super) fn overlay(
 
 /// Returns the home partition's descriptor if the group is committed. If it is not, the next
 /// fragment map will not list it.
-pub(super) async fn confirm_descriptor(inner: &Inner, pg: PgId) -> Result<Option<PgDescriptor>> {
+pub(super) async fn confirm_descriptor(rpc: &Rpc, pg: PgId) -> Result<Option<PgDescriptor>> {
     let body = PgStatus { pgs: vec![pg.into()], resolve: false, epoch: 0 };
     let request = Request::new(Kind::PgStatus, meta::encode(&body));
-    let response = inner.rpc.call(pg.home, &request).await?;
+    let response = rpc.call(pg.home, &request).await?;
     let reply: PgStatusReply = meta::decode(&response.body)?;
     let Some(entry) = reply.entries.first().filter(|entry| entry.state == 1) else {
         return Ok(None);

@@ -170,8 +170,11 @@ impl StrandedReader {
         let start = fragments.iter().map(|f| within(f).start).min().unwrap_or(0);
         let end = fragments.iter().map(|f| within(f).end).max().unwrap_or(0);
         // If the home partition confirms the group, a member without its block has lost it.
-        let confirmed =
-            if attempt > 1 { confirm_descriptor(inner, group.descriptor.pg).await? } else { None };
+        let confirmed = if attempt > 1 {
+            confirm_descriptor(&inner.rpc, group.descriptor.pg).await?
+        } else {
+            None
+        };
         let options = ReadOptions { stale_is_missing: confirmed.is_some() };
         let descriptor = confirmed.as_ref().unwrap_or(&group.descriptor);
         let share = ((end - start + 2 * SEGMENT_BYTES) as u64).min(inner.buffers.read_bytes_max());
