@@ -63,7 +63,7 @@ impl Client {
     #[doc(hidden)]
     pub fn set_directory_cache(&self, cache: DirectoryCache) {
         cache.lock().choose_holder(self.inner.rt().random_u64());
-        self.inner.directories.get_or_init(|| cache);
+        self.inner.namespace.directories().get_or_init(|| cache);
     }
 
     /// Like [`Self::lookup`] of one name. If the directory `known` is busy and still has that name,
@@ -74,22 +74,24 @@ impl Client {
     #[doc(hidden)]
     pub async fn lookup_with_lease(&self, place: Place<'_>, known: Fid) -> Result<Entry> {
         let inner = &self.inner;
-        let Some(cache) = inner.directories.get() else { return self.lookup(place).await };
+        let Some(cache) = inner.namespace.directories().get() else {
+            return self.lookup(place).await;
+        };
         let (base, path) = place.parts();
         let ticket = Name::of(base, path)
             .and_then(|name| cache.lock().begin_lease(name, known, inner.rt().now()));
         let Some(ticket) = ticket else { return self.lookup(place).await };
         let mut op = place.wrap(None, NamespaceOp::Lookup(path_op(place)?));
         self.meter.count_namespace(&op);
-        if inner.has_rules() {
+        if inner.throttle.has_rules() {
             Box::pin(self.admit_op(&mut op)).await?;
         }
-        if let Some(base) = base.filter(|_| inner.may_have_trees()) {
-            Box::pin(inner.verify_ancestor(&self.credentials, base.fid.into())).await?;
+        if let Some(base) = base.filter(|_| inner.trees.may_have_trees()) {
+            Box::pin(inner.trees.verify_ancestor(&self.credentials, base.fid.into())).await?;
         }
         let tracking = Tracking { lease: Some((ticket.holder, known)), ..Tracking::default() };
         let build = || op.clone();
-        let request = inner.send_with(&self.credentials, &build, self.detail, tracking);
+        let request = inner.files.send_with(&self.credentials, &build, self.detail, tracking);
         let reply = self.meter.time(Timed::Metadata, std::pin::pin!(request)).await?;
         let entry = Entry::required(reply.entry)?;
         if entry.attributes.mode & libc::S_IFMT != libc::S_IFDIR {

@@ -11,12 +11,11 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bb_proto::meta::{self, LockOutcome, LockOwnerId, LockRange, LockReply, TestLock};
-use bb_proto::{Code, Kind, Rights};
+use bb_proto::{Kind, Rights};
 
 use crate::connection::rpc::Request;
 use crate::error::{Error, Result};
 use crate::file::File;
-use crate::namespace::place::Place;
 
 pub(crate) use self::holdings::Locks;
 
@@ -95,7 +94,6 @@ impl File {
         if let LockOwner::Fcntl(_) = lock.owner {
             file.check_access(if lock.exclusive { Rights::WRITE } else { Rights::READ })?;
         }
-        file.check_lock_support().await?;
         let deadline = patience.map(|patience| rt.now() + patience);
         loop {
             let reply = file.try_lock(lock, &wanted).await?;
@@ -125,7 +123,7 @@ impl File {
 
     async fn try_lock(&self, lock: &Lock, wanted: &LockRange) -> Result<LockReply> {
         let (inner, owner) = (&self.client.inner, lock.owner.id());
-        let locks = inner.locks_of(&self.inode, self.opened.capability.get());
+        let locks = inner.locks.locks_of(&self.inode, self.opened.capability.get());
         if !lock.exclusive && locks.ranges(owner).iter().any(|held| held.exclusive) {
             self.write_back_for_unlock().await;
         }
@@ -133,10 +131,10 @@ impl File {
         let held = locks.ranges(owner);
         let ranges = ranges::replace(&held, &lock.range, Some(lock.exclusive));
         if !ranges::covers(&held, wanted) {
-            return inner.send_locks(&locks, owner, Some((lock.pid, ranges))).await;
+            return inner.locks.send_locks(&locks, owner, Some((lock.pid, ranges))).await;
         }
         locks.owners.borrow_mut().entry(owner).or_default().ranges = ranges;
-        inner.send_locks(&locks, owner, None).await
+        inner.locks.send_locks(&locks, owner, None).await
     }
 
     /// Releases the locks of `owner` in `range`. Sends no request if the owner has none. The last
@@ -146,21 +144,17 @@ impl File {
     /// [`Error`]. The client still releases the locks once it can reach the server.
     pub async fn unlock(&self, owner: LockOwner, range: Range<u64>) -> Result<()> {
         let (inner, owner) = (&self.client.inner, owner.id());
-        let locks = inner.locks.files.borrow().get(&self.fid()).cloned();
-        let Some(locks) = locks.filter(|locks| locks.owners.borrow().contains_key(&owner)) else {
-            return Ok(());
-        };
+        let Some(locks) = inner.locks.held_by(self.fid(), owner) else { return Ok(()) };
         self.current().write_back_for_unlock().await;
         let _turn = locks.turn.acquire(1).await;
         let ranges = ranges::replace(&locks.ranges(owner), &range, None);
         locks.owners.borrow_mut().entry(owner).or_default().ranges = ranges;
-        inner.send_locks(&locks, owner, None).await.map(drop)
+        inner.locks.send_locks(&locks, owner, None).await.map(drop)
     }
 
     /// True if `owner` holds a lock in this file, or may hold one.
     pub fn has_locks(&self, owner: LockOwner) -> bool {
-        let files = self.client.inner.locks.files.borrow();
-        files.get(&self.fid()).is_some_and(|locks| locks.owners.borrow().contains_key(&owner.id()))
+        self.client.inner.locks.held_by(self.fid(), owner.id()).is_some()
     }
 
     /// Returns a lock that conflicts with `lock`, as `F_GETLK` does.
@@ -169,7 +163,6 @@ impl File {
     /// [`Error`].
     pub async fn test_lock(&self, lock: &Lock) -> Result<Option<LockConflict>> {
         let file = self.on_server().await?;
-        file.check_lock_support().await?;
         loop {
             let reply = file.send_test(lock, Duration::ZERO).await?;
             if reply.outcome() != LockOutcome::Grace {
@@ -197,9 +190,12 @@ impl File {
                 wait_ms: u32::try_from(wait.as_micros().div_ceil(1000)).unwrap_or(u32::MAX),
             });
             let request = Request { server_wait: wait, ..Request::new(Kind::TestLock, body) };
-            match inner.rpc.call(inner.record_partition(self.fid()), &request).await {
+            match inner.rpc.call(inner.rpc.record_partition(self.fid()), &request).await {
                 Err(error)
-                    if inner.renew_capability(&error, &self.inode, capability.session).await => {}
+                    if inner
+                        .files
+                        .renew_capability(&error, &self.inode, capability.session)
+                        .await => {}
                 reply => return Ok(meta::decode(&reply?.body)?),
             }
         }
@@ -208,27 +204,9 @@ impl File {
     /// A failed write must not keep the lock. Its error stays for fsync and close.
     async fn write_back_for_unlock(&self) {
         if self.inode.has_unsent_writes()
-            && let Err(error) = self.client.inner.write_back(&self.inode, false).await
+            && let Err(error) = self.client.inner.writer.write_back(&self.inode, false).await
         {
             self.inode.fail(error);
         }
-    }
-
-    /// An older server closes the connection when it gets a lock request. It does refuse a lookup,
-    /// which was added in the same release.
-    async fn check_lock_support(&self) -> Result<()> {
-        let are_supported = &self.client.inner.locks.are_supported;
-        if !are_supported.get() {
-            match self.client.lookup(Place::Path(b"/")).await {
-                Err(error) if error.is(Code::Unsupported) => {
-                    return Err(Error::errno_of(
-                        libc::ENOLCK,
-                        "the server has no locks; upgrade it",
-                    ));
-                }
-                _ => are_supported.set(true),
-            }
-        }
-        Ok(())
     }
 }

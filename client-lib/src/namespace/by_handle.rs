@@ -4,7 +4,7 @@
 //! that right before its first write or truncate, and the server then clears the bits.
 
 use bb_proto::meta::{self, Attributes, NamespaceOp, OpOpen, Reopen};
-use bb_proto::{Capability, Code, Fid, Rights};
+use bb_proto::{Capability, Fid, Rights};
 
 use super::ReplyDetail;
 use crate::client::Client;
@@ -131,7 +131,7 @@ impl File {
         let granted = granted.filter(|granted| granted.rights.allows(Rights::WRITE));
         let granted = granted.ok_or_else(|| missing("write capability"))?;
         // The reply to a reopen that is in flight would bring the earlier rights back.
-        let _no_reopen = inner.recovering.acquire(1).await;
+        let _no_reopen = inner.files.pause_recovery().await;
         if granted.session == inner.session.id() {
             self.opened.capability.set(granted);
             self.inode.write_capability.set(granted);
@@ -142,17 +142,15 @@ impl File {
     }
 
     /// The current attributes on the backing file system. Returns `None` if the file cannot be
-    /// reached there, or if the server is too old to report them.
+    /// reached there.
     pub(crate) async fn query_attributes(&self) -> Result<Option<Attributes>> {
         let Some(proof) = self.proof() else { return Ok(None) };
         let op = NamespaceOp::Fstat(proof);
-        match self.client.admitted_op(op, ReplyDetail::Attributes).await {
-            Err(error) if error.is(Code::Unsupported) => Ok(None),
-            reply => Ok(reply?.attributes.map(|attributes| {
-                let ctime_ns = attributes.ctime_ns.max(self.inode.mtime_ns.get());
-                Attributes { ctime_ns, ..attributes }
-            })),
-        }
+        let reply = self.client.admitted_op(op, ReplyDetail::Attributes).await?;
+        Ok(reply.attributes.map(|attributes| {
+            let ctime_ns = attributes.ctime_ns.max(self.inode.mtime_ns.get());
+            Attributes { ctime_ns, ..attributes }
+        }))
     }
 
     /// Queries the size. Unlike [`Self::fstat`], this does not involve the backing file system.
@@ -164,7 +162,7 @@ impl File {
             return Ok(self.local_attributes().size);
         };
         file.await_size().await?;
-        file.client.inner.query_size(&file.inode).await?;
+        file.client.inner.files.query_size(&file.inode).await?;
         Ok(file.inode.size())
     }
 }

@@ -9,10 +9,10 @@ use bb_proto::meta::{self, FileStart, Lookup};
 use bb_proto::{Capability, Kind, LookupReply, PgBody, PgDescriptor, Records, partition_of};
 use bb_runtime::Instant;
 
+use super::Reader;
 use super::cache::CacheKey;
 use super::map_cache::{GrantedGroup, LookupGuard, MapPage};
 use super::readahead::LookupScope;
-use crate::client::Inner;
 use crate::connection::rpc::Request;
 use crate::error::{Error, Result};
 use crate::file::inode::Inode;
@@ -20,10 +20,10 @@ use crate::file::inode::Inode;
 /// A narrow map lookup covers `map_piece_bytes` divided by this.
 const NARROW_LOOKUP_DIVISOR: u64 = 4;
 
-impl Inner {
+impl Reader {
     /// The page of the fragment map that holds the start of `wanted`.
     pub(super) async fn page(
-        self: &Rc<Self>,
+        &self,
         inode: &Rc<Inode>,
         capability: &Capability,
         wanted: Range<u64>,
@@ -50,12 +50,11 @@ impl Inner {
             LookupScope::Fresh => (wanted.end.min(region_end), None),
             _ => (start.saturating_add(page_bytes), None),
         };
-        // This also serves a strided reader if the server is too old for records.
         let follows_group =
             reach == LookupScope::Narrow || records.is_some_and(|records| records.end > end);
         let uses_cache = reach != LookupScope::Fresh;
         let now = loop {
-            let now = self.rt().cached_now();
+            let now = self.rpc.rt().cached_now();
             if !uses_cache {
                 break now;
             }
@@ -96,7 +95,9 @@ impl Inner {
             let request = Request::new(Kind::Lookup, meta::encode(&body));
             let reply = match self.rpc.call(partition, &request).await {
                 Ok(reply) => reply,
-                Err(error) if self.renew_capability(&error, inode, capability.session).await => {
+                Err(error)
+                    if self.files.renew_capability(&error, inode, capability.session).await =>
+                {
                     continue;
                 }
                 Err(error) => return Err(error),

@@ -170,12 +170,15 @@ impl StrandedReader {
         let start = fragments.iter().map(|f| within(f).start).min().unwrap_or(0);
         let end = fragments.iter().map(|f| within(f).end).max().unwrap_or(0);
         // If the home partition confirms the group, a member without its block has lost it.
-        let confirmed =
-            if attempt > 1 { confirm_descriptor(inner, group.descriptor.pg).await? } else { None };
+        let confirmed = if attempt > 1 {
+            confirm_descriptor(&inner.rpc, group.descriptor.pg).await?
+        } else {
+            None
+        };
         let options = ReadOptions { stale_is_missing: confirmed.is_some() };
         let descriptor = confirmed.as_ref().unwrap_or(&group.descriptor);
-        let share = ((end - start + 2 * SEGMENT_BYTES) as u64).min(inner.reading_bytes_max);
-        let _permit = inner.reading.acquire(share).await;
+        let share = ((end - start + 2 * SEGMENT_BYTES) as u64).min(inner.buffers.read_bytes_max());
+        let _permit = inner.buffers.read_budget().acquire(share).await;
         let capability = group.capability(&Capability::from(&self.file.capability));
         let mut bytes = vec![0; end - start];
         let is_readable =
@@ -199,7 +202,7 @@ impl StrandedReader {
         let epoch = if file.cause() == Cause::Stranded {
             let query = FileStat { fid: file.fid().into(), ..FileStat::default() };
             let request = Request::new(Kind::FileStat, meta::encode(&query));
-            let reply = inner.rpc.call(inner.record_partition(file.fid()), &request).await?;
+            let reply = inner.rpc.call(inner.rpc.record_partition(file.fid()), &request).await?;
             let state: FileState = meta::decode(&reply.body)?;
             state.known.then_some(state.epoch)
         } else {

@@ -39,7 +39,7 @@ pub struct Operation {
     client: Client,
     inode: Rc<Inode>,
     opened: Rc<InodeOpen>,
-    remainder: Option<OperationSpec>,
+    remainder: OperationSpec,
     id: Rc<Cell<OpId>>,
     cancelled: Rc<Cell<bool>>,
 }
@@ -62,15 +62,15 @@ impl OperationSpec {
                 && matches!(self.residency, Residency::Sync | Residency::Prestage)
     }
 
-    /// The work to repeat if the operation `id` is lost. A server of the previous release may not
-    /// have discarded the dirty data yet, and by now that can include later writes.
-    fn remainder(self, id: OpId) -> Option<Self> {
+    /// The work to repeat if the operation is lost. The server has discarded the dirty data before
+    /// its reply, and a second discard would include later writes.
+    fn remainder(self) -> Self {
         if !self.discards() {
-            return Some(self);
+            return self;
         }
         let is_purge = self.residency == Residency::PurgeDirty;
         let residency = if is_purge { Residency::Purge } else { self.residency };
-        (id.0 & meta::OPERATION_DISCARDS != 0).then_some(Self { residency, force: 0, ..self })
+        Self { residency, force: 0, ..self }
     }
 }
 
@@ -97,7 +97,7 @@ async fn start(
             uid: Some(opened.credentials.uid),
             job: client.meter.job_id().to_owned(),
         });
-        let partition = inner.record_partition(inode.fid);
+        let partition = inner.rpc.record_partition(inode.fid);
         match inner.rpc.call(partition, &Request::new(Kind::FileOperation, body)).await {
             Ok(reply) => {
                 let state: OperationState = meta::decode(&reply.body)?;
@@ -105,7 +105,8 @@ async fn start(
                 inode.maps.borrow_mut().invalidate();
                 return Ok(OpId(state.op));
             }
-            Err(error) if inner.renew_capability(&error, inode, capability.session).await => {}
+            Err(error) if inner.files.renew_capability(&error, inode, capability.session).await => {
+            }
             Err(error) => return Err(error),
         }
     }
@@ -171,7 +172,7 @@ impl File {
         // Overwriting an out-of-band change counts as a write.
         if spec.force == FORCE_BUFFER
             && file.opened.is_deferred()
-            && file.client.inner.query_size(&file.inode).await?.conflict
+            && file.client.inner.files.query_size(&file.inode).await?.conflict
         {
             file.begin_write().await?;
         }
@@ -182,9 +183,9 @@ impl File {
             (file.client.clone(), file.inode.clone(), file.opened.clone());
         let id = Rc::new(Cell::new(start(&client, &inode, &opened, spec).await?));
         if spec.discards() {
-            file.client.inner.query_size(&file.inode).await?;
+            file.client.inner.files.query_size(&file.inode).await?;
         }
-        let remainder = spec.remainder(id.get());
+        let remainder = spec.remainder();
         Ok(Operation { client, inode, opened, remainder, id, cancelled: Rc::default() })
     }
 
@@ -200,7 +201,7 @@ impl File {
         let inner = &self.client.inner;
         let body = FileStat { fid: self.inode.fid.into(), counts: true, ..FileStat::default() };
         let request = Request::new(Kind::FileStat, meta::encode(&body));
-        let reply = inner.rpc.call(inner.record_partition(self.inode.fid), &request).await?;
+        let reply = inner.rpc.call(inner.rpc.record_partition(self.inode.fid), &request).await?;
         Ok(meta::decode(&reply.body)?)
     }
 }
@@ -252,7 +253,6 @@ impl Operation {
             }
             if let Some(failure) = &state.failure
                 && is_lost(failure)
-                && let Some(remainder) = self.remainder
                 && !self.cancelled.get()
                 && rpc.rt().now() < *deadline.get_or_insert_with(|| rpc.deadline())
             {
@@ -262,7 +262,7 @@ impl Operation {
                 }
                 rpc.back_off(attempt).await;
                 attempt += 1;
-                self.id.set(start(&self.client, &self.inode, &self.opened, remainder).await?);
+                self.id.set(start(&self.client, &self.inode, &self.opened, self.remainder).await?);
                 continue;
             }
             progress(&state);

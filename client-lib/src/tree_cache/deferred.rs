@@ -101,13 +101,14 @@ impl Client {
     ) -> Option<(File, Entry)> {
         let (inner, (base, path)) = (&self.inner, place.parts());
         let writes = matches!(flags & libc::O_ACCMODE, libc::O_WRONLY | libc::O_RDWR);
-        if flags & !LOCAL_FLAGS != 0 || !writes || mode & 0o7000 != 0 || inner.has_rules() {
+        if flags & !LOCAL_FLAGS != 0 || !writes || mode & 0o7000 != 0 || inner.throttle.has_rules()
+        {
             return None;
         }
-        let resolver = Resolver::new(inner, &self.credentials).await;
+        let resolver = Resolver::new(&inner.trees, &self.credentials).await;
         let (tree, directory, name) = resolver.parent(base, path).await?.ok()?;
         let (cache, fid) = (resolver.cache.clone(), directory.fid.into());
-        inner.take_lease(&cache, tree).await;
+        inner.trees.take_lease(&cache, tree).await;
         if !inner.trees.opens.has_room()
             || name.contains(&b'/')
             || name.contains(&0)
@@ -135,11 +136,11 @@ impl Client {
             index: 0,
         };
         let pinned = state.remember(&self.credentials, &step, found.clone(), Vec::new());
-        let id = state.add_use(inner, &step, found.handle.fid.into(), true);
+        let id = state.add_use(inner.rt(), &step, found.handle.fid.into(), true);
         drop(state);
-        let home = inner.record_partition(found.handle.fid.into());
+        let home = inner.rpc.record_partition(found.handle.fid.into());
         let room = inner.options.inline_bytes_max.min(DEFERRED_BYTES_MAX)
-            * usize::from(inner.accepts_inline(home));
+            * usize::from(inner.groups.accepts_inline(home));
         let handle = FileHandle {
             capability: spare.capability.clone(),
             bfs_handle: Some(found.handle.bfs_handle.clone()),
@@ -160,7 +161,7 @@ impl Client {
         let local =
             LocalOpen::new(&file, (cache, tree, id), entry.handle.clone(), pinned, Some(deferred));
         let (waiting, rt) = (Rc::downgrade(&local), inner.rt().clone());
-        let delay = if inner.cuts.outlives_programs.get() { DELAY } else { LOG_DELAY };
+        let delay = if inner.writer.outlives_programs() { DELAY } else { LOG_DELAY };
         inner.rt().spawn(async move {
             rt.sleep(delay).await;
             if let Some(local) = waiting.upgrade().filter(|local| local.is_uncreated()) {
@@ -257,7 +258,7 @@ impl LocalOpen {
         let mtime_ns = pinned.answer.entry.as_ref().map_or(0, |entry| entry.attributes.mtime_ns);
         // A new session needs a new id for the group.
         let op = || {
-            let pg = inner.session.next_pg_id(inner.record_partition(self.handle.fid()));
+            let pg = inner.session.next_pg_id(inner.rpc.record_partition(self.handle.fid()));
             let (bytes, crc) = (pinned.data.clone(), crc32c(&pinned.data));
             let data = FirstData { bytes, crc, mtime_ns, slot: pg.slot.0, sequence: pg.sequence };
             let create = OpCreate {
@@ -276,6 +277,7 @@ impl LocalOpen {
             OwnChange::begin(&self.cache, self.tree, keys(step, self.handle.fid())[..2].to_vec());
         let tracking = Tracking { holder: self.cache.lock().id, ..Tracking::default() };
         let result = inner
+            .files
             .send_with(&client.credentials, &op, ReplyDetail::EntryAndXattrNames, tracking)
             .await;
         let is_written =
@@ -304,7 +306,7 @@ impl LocalOpen {
             client.open_uncounted(path, self.flags & !libc::O_TRUNC, async || Ok(reply)).await?;
         if needs_data {
             // The write was counted when the application made it.
-            inner.write(&file.inode, 0, &pinned.data).await?;
+            inner.writer.write(&file.inode, 0, &pinned.data).await?;
             file.write_back().await?;
         }
         self.set_registered(Some(file));

@@ -11,16 +11,15 @@ use bb_proto::meta::{self, Credentials};
 use bb_proto::{Code, Kind};
 use bb_transport::CallError;
 
-use super::TreeCache;
 use super::own_changes::DIRECTORY_TIME;
 use super::routes::{Step, kind_of};
 use super::store::{Cached, Key, Topic};
-use crate::client::Inner;
+use super::{TreeCache, TreeClient};
 use crate::connection::rpc::Request;
 
 /// Serves one call of one user.
 pub struct Resolver<'a> {
-    pub client: &'a Inner,
+    pub client: &'a TreeClient,
     pub cache: TreeCache,
     pub caller: &'a Credentials,
     /// The call registers a local open, and must not wait for that.
@@ -28,14 +27,14 @@ pub struct Resolver<'a> {
 }
 
 impl<'a> Resolver<'a> {
-    pub async fn new(client: &'a Inner, caller: &'a Credentials) -> Self {
+    pub async fn new(client: &'a TreeClient, caller: &'a Credentials) -> Self {
         client.discover_trees().await;
-        Self { client, cache: client.trees.cache(), caller, registers: false }
+        Self { client, cache: client.cache(), caller, registers: false }
     }
 
     pub async fn ask(&self, step: &Step, topic: Topic) -> Option<Arc<Cached>> {
         let (is_lookup, key) = (topic == Topic::Entry, Key::new(step, topic, self.caller));
-        let known = self.cache.lock().valid_answer(&key, self.client.rt().now());
+        let known = self.cache.lock().valid_answer(&key, self.client.rpc.rt().now());
         let cached = match known {
             Some(cached) => cached,
             None => Box::pin(self.fetch(step, key)).await?,
@@ -55,7 +54,7 @@ impl<'a> Resolver<'a> {
             }
             self.settle(step.tree, &[name_key(directory, &step.name)], false).await;
         }
-        let sent_at = self.client.rt().now();
+        let sent_at = self.client.rpc.rt().now();
         let (holder, version, own, is_leased) = {
             let mut state = self.cache.lock();
             let (id, lease) =
@@ -81,7 +80,7 @@ impl<'a> Resolver<'a> {
         version: Version,
         holder: u64,
     ) -> Option<(Answer, Vec<u8>)> {
-        let Inner { rpc, session, reading, namespace_requests, .. } = self.client;
+        let TreeClient { rpc, session, buffers, namespace, .. } = self.client;
         let query = Query {
             tree: step.tree,
             version,
@@ -99,11 +98,11 @@ impl<'a> Resolver<'a> {
         let mut request = Request::new(Kind::TreeQuery, meta::encode(&query));
         let _memory = if *topic == Topic::CONTENTS {
             request.sink_bytes = usize::try_from(CONTENTS_BYTES_MAX).ok()?;
-            Some(reading.acquire(CONTENTS_BYTES_MAX).await)
+            Some(buffers.read_budget().acquire(CONTENTS_BYTES_MAX).await)
         } else {
             None
         };
-        namespace_requests.set(namespace_requests.get() + 1);
+        namespace.count_request();
         let partitions = rpc.map().partition_count();
         let partition = partition_of_name(step.directory_fid(), &step.name, partitions);
         let reply = match rpc.call_once(partition, request).await {
@@ -111,7 +110,7 @@ impl<'a> Resolver<'a> {
             Err(CallError::Refused(failure, _)) if failure.kind() != Code::Fenced => return None,
             Err(_) => {
                 let rpc = rpc.clone();
-                self.client.rt().spawn(async move { rpc.refresh_map().await });
+                self.client.rpc.rt().spawn(async move { rpc.refresh_map().await });
                 return None;
             }
         };

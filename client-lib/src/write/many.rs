@@ -16,10 +16,6 @@ use crate::namespace::place::Place;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Client {
-    fn inodes(&self, is_wanted: impl Fn(&Inode) -> bool) -> Vec<Rc<Inode>> {
-        self.inner.inodes.borrow().values().filter(|inode| is_wanted(inode)).cloned().collect()
-    }
-
     /// Sends this client's buffered writes to the file at `place`. For a directory, sends those to
     /// all files. Call this before [`Self::rename_at`] or [`Self::link`], so that the new name shows
     /// the data to other clients.
@@ -27,7 +23,7 @@ impl Client {
     /// # Errors
     /// [`Error`], including those of the file's earlier writes. A missing file is no error.
     pub async fn write_back_at(&self, place: Place<'_>) -> Result<()> {
-        let unsaved = self.inodes(Inode::is_unsaved);
+        let unsaved = self.inner.inodes.select(Inode::is_unsaved);
         if unsaved.is_empty() {
             return Ok(());
         }
@@ -41,8 +37,8 @@ impl Client {
             self.write_back_all(self.inner.options.command_timeout, || ()).await;
             return Ok(());
         };
-        match self.inodes(|inode| inode.fid == entry.handle.fid()).pop() {
-            Some(inode) => self.inner.write_back(&inode, false).await,
+        match self.inner.inodes.select(|inode| inode.fid == entry.handle.fid()).pop() {
+            Some(inode) => self.inner.writer.write_back(&inode, false).await,
             None => Ok(()),
         }
     }
@@ -55,15 +51,16 @@ impl Client {
         patience: Duration,
         note_progress: impl Fn(),
     ) -> Vec<(Fid, Error)> {
-        let created = self.inner.rt().timeout(patience, self.inner.register_local_writers()).await;
-        let (rt, mut left) = (self.inner.rt(), self.inodes(Inode::is_unsaved));
+        let created =
+            self.inner.rt().timeout(patience, self.inner.trees.register_local_writers()).await;
+        let (rt, mut left) = (self.inner.rt(), self.inner.inodes.select(Inode::is_unsaved));
         let start = |inode: &Rc<Inode>| {
             let (inner, inode) = (self.inner.clone(), inode.clone());
-            async move { (inode.fid, Box::pin(inner.write_back(&inode, false)).await) }
+            async move { (inode.fid, Box::pin(inner.writer.write_back(&inode, false)).await) }
         };
         let mut results = pin!(left.iter().map(start).collect::<FuturesUnordered<_>>());
         let (mut failed, mut least, mut deadline) = (
-            created.unwrap_or_else(|_| self.inner.uncreated_files()),
+            created.unwrap_or_else(|_| self.inner.trees.uncreated_files()),
             usize::MAX,
             rt.now() + patience,
         );
