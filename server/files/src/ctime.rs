@@ -52,23 +52,19 @@ impl FileContext {
     /// The change that makes a new sync session keep the times that applications see now.
     pub fn keep_times(&self, record: &FileRecord, found: &Attributes) -> Option<FileChange> {
         let shown = kept(record, status_of(found));
-        self.keep(
-            record,
-            found,
-            shown.unwrap_or_else(|| self.ctime_with_writes(found, record.mtime_ns)),
-        )
+        keep(record, found, shown.unwrap_or_else(|| self.ctime_with_writes(found, record.mtime_ns)))
     }
+}
 
-    fn keep(&self, record: &FileRecord, found: &Attributes, ctime_ns: i64) -> Option<FileChange> {
-        let mtime_ns = match record.mtime_ns {
-            0 if record.was_truncated() => recorded_mtime(found.mtime_ns),
-            // The writer has not reported a time, so only the sync shows that the file has changed.
-            0 => return None,
-            mtime_ns => mtime_ns,
-        };
-        let change = FileChange::KeepTimes { ctime_ns, mtime_ns, digest: status_of(found).digest };
-        (ctime_ns > 0 && self.shared.map().has_format_8()).then_some(change)
-    }
+fn keep(record: &FileRecord, found: &Attributes, ctime_ns: i64) -> Option<FileChange> {
+    let mtime_ns = match record.mtime_ns {
+        0 if record.was_truncated() => recorded_mtime(found.mtime_ns),
+        // The writer has not reported a time, so only the sync shows that the file has changed.
+        0 => return None,
+        mtime_ns => mtime_ns,
+    };
+    let change = FileChange::KeepTimes { ctime_ns, mtime_ns, digest: status_of(found).digest };
+    (ctime_ns > 0).then_some(change)
 }
 
 impl FileService {
@@ -121,7 +117,7 @@ impl FileService {
             return Ok(());
         }
         let ctime_ns = found.ctime_ns.max(record.kept_ctime_ns.saturating_add(1));
-        let Some(change) = self.ctx.keep(&record, &found, ctime_ns) else { return Ok(()) };
+        let Some(change) = keep(&record, &found, ctime_ns) else { return Ok(()) };
         self.change_within(partition, tenure, fid, change).await.map(drop)
     }
 

@@ -14,6 +14,7 @@ use bb_proto::{Code, Failure, Fid, Kind, RegionIndex, Tick};
 
 use super::context::to_failure;
 use super::identify::is_unidentified;
+use super::owners::is_new_owner;
 use super::quarantine::SIZE_MIN;
 use super::service::FileService;
 use super::stamp::{Comparison, compare, stamp_of};
@@ -78,7 +79,7 @@ impl FileService {
                 true => request.stamp.size == 0,
                 false => record.stamp == request.stamp || is_mismatch_expected(&record),
             };
-            let has_new_owner = self.is_new_owner(&record, request.file_owner);
+            let has_new_owner = is_new_owner(&record, request.file_owner);
             if is_same && !has_new_owner {
                 return Ok(Some(self.state(fid, &record)));
             }
@@ -201,7 +202,6 @@ impl FileService {
             && !is_mismatch_expected(record)
             && !self.has_writer(fid)
             && record.key.tree().is_none()
-            && self.ctx.shared.map().has_format_21()
     }
 
     /// Purges all clean data of a file.

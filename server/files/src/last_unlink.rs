@@ -16,7 +16,7 @@ use bb_proto::meta::{BfsHandle, FileDrop, RegionName};
 use bb_proto::{Code, Failure, Fid, Kind, RegionIndex, ServiceClass};
 
 use super::context::{hidden_name, to_failure};
-use super::retention::REPLACEMENT_WAIT;
+use super::retention::{REPLACEMENT_WAIT, may_retain};
 use super::service::{FileService, check_tenure};
 
 /// Interval between background retries.
@@ -159,11 +159,11 @@ impl FileService {
             }
             self.evictions.note_drop(fid, self.ctx.shared.tick());
             self.claims.borrow_mut().remove_file(fid);
-            let has_diverged = rare.emptied || rare.conflict && self.may_retain(&record);
+            let has_diverged = rare.emptied || rare.conflict && may_retain(&record);
             if has_diverged {
                 Box::pin(self.retain_diverged(partition, fid, &record)).await?;
             }
-            is_postponed = !is_in_tree && self.may_retain(&record);
+            is_postponed = !is_in_tree && may_retain(&record);
             let waits = is_postponed || has_diverged || rare.retention.is_some();
             if !may_be_hidden && !waits && self.drop_in_one_write(partition, fid).await? {
                 return Ok(());

@@ -13,17 +13,6 @@ use super::context::to_failure;
 use super::service::FileService;
 
 impl FileService {
-    /// The owner to log, once all servers can read it.
-    pub(super) fn storable_owner(&self, owner: Option<FileOwner>) -> Option<FileOwner> {
-        owner.filter(|_| self.ctx.shared.map().has_format_21())
-    }
-
-    /// Whether a request has seen another owner than the record has. A file of a write-back tree has
-    /// its owner in its inode.
-    pub(super) fn is_new_owner(&self, record: &FileRecord, seen: Option<FileOwner>) -> bool {
-        seen != record.owner && self.storable_owner(seen).is_some() && record.key.tree().is_none()
-    }
-
     /// Reads the owner from the BFS and records it. The owner in a request cannot be used, because it
     /// may predate a chown. The caller holds the file lock.
     pub(super) async fn refresh_owner(
@@ -48,4 +37,10 @@ impl FileService {
             result => result.map(drop),
         }
     }
+}
+
+/// Whether a request has seen another owner than the record has. A file of a write-back tree has
+/// its owner in its inode.
+pub(super) fn is_new_owner(record: &FileRecord, seen: Option<FileOwner>) -> bool {
+    seen != record.owner && seen.is_some() && record.key.tree().is_none()
 }

@@ -103,7 +103,7 @@ impl FileService {
             let is_dropping = record.rare().dropping;
             let is_too_late = is_dropping && !self.is_drop_waiting(partition, fid);
             let is_retained = record.retention_at(self.ctx.shared.tick()).is_some();
-            if is_too_late || is_retained || !self.may_retain(&record) {
+            if is_too_late || is_retained || !may_retain(&record) {
                 return Ok(());
             }
             let counts = self.count(fid, &record).await?;
@@ -169,13 +169,6 @@ impl FileService {
             let dropped = self.drop_file(partition, fid, false).await;
             dropped.inspect_err(|_| self.finish_later(partition, fid))
         })
-    }
-
-    /// Whether the record may have data that a replacement would destroy.
-    pub(super) fn may_retain(&self, record: &FileRecord) -> bool {
-        !record.runs.is_empty()
-            && record.may_have_unsynced_data()
-            && self.ctx.shared.map().has_format_21()
     }
 
     fn is_drop_waiting(&self, partition: &Partition, fid: Fid) -> bool {
@@ -293,4 +286,9 @@ impl FileService {
     pub(super) const fn is_space_needed(&self) -> bool {
         self.waiting_drops.is_space_needed.get()
     }
+}
+
+/// Whether the record may have data that a replacement would destroy.
+pub(super) fn may_retain(record: &FileRecord) -> bool {
+    !record.runs.is_empty() && record.may_have_unsynced_data()
 }

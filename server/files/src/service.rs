@@ -36,6 +36,7 @@ use super::external_change::IfEmptied;
 use super::lock_requests::AdvisoryLocks;
 use super::opens::{FileLocks, Open, Opener, Opens};
 use super::overwritten::Overwritten;
+use super::owners::is_new_owner;
 use super::quarantine::SIZE_MIN;
 use super::racing_opens::Removals;
 use super::removal_turns::RemovalTurns;
@@ -456,7 +457,7 @@ impl FileService {
             let if_emptied = if is_writer { IfEmptied::Purge } else { IfEmptied::Keep };
             self.check_external_change(partition, fid, request.stamp, request.ctime_ns, if_emptied)
                 .await?;
-            if self.is_new_owner(known, request.file_owner) {
+            if is_new_owner(known, request.file_owner) {
                 Box::pin(self.refresh_owner(partition, fid)).await?;
             }
             // A reader's path only labels a record that has lost its own.
@@ -511,7 +512,7 @@ impl FileService {
             stamp,
             path: (opens_for_writing(request) && is_storable(&request.path))
                 .then(|| request.path.as_slice().into()),
-            owner: self.storable_owner(request.file_owner),
+            owner: request.file_owner,
         };
         if replaced_epoch.is_some() {
             return self.change(partition, fid, create).await.map(drop);

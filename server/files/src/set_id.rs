@@ -36,9 +36,7 @@ impl FileService {
                 check_tenure(partition, tenure)?;
                 // An open in flight may have seen the old mode. It must look again.
                 self.evictions.note_drop(fid, self.ctx.shared.tick());
-                if self.ctx.shared.map().has_format_19() {
-                    self.begin_epoch(partition, tenure, fid).await?;
-                }
+                self.begin_epoch(partition, tenure, fid).await?;
             }
         }
         Ok(())
@@ -50,8 +48,7 @@ impl FileService {
         partition: &Rc<Partition>,
         fid: Fid,
     ) -> Result<(), Failure> {
-        let is_noted = self.record(partition, fid).is_none_or(|record| record.may_be_set_id());
-        if is_noted || !self.ctx.shared.map().has_format_19() {
+        if self.record(partition, fid).is_none_or(|record| record.may_be_set_id()) {
             return Ok(());
         }
         self.begin_epoch(partition, partition.tenure(), fid).await

@@ -39,11 +39,7 @@ impl FileService {
         let Some(list) = list.filter(|list| list.holders.len() <= CLAIM_RANGES_MAX) else {
             return Ok(());
         };
-        let shared = &self.ctx.shared;
-        let Some(address) = shared.address_of(successor).filter(|_| shared.map().has_format_19())
-        else {
-            return Ok(());
-        };
+        let Some(address) = self.ctx.shared.address_of(successor) else { return Ok(()) };
         let overwritten =
             self.overwritten.files().filter(|fid| is_here(*fid)).map(Into::into).collect();
         let body = encode(&ClaimHandover { overwritten, ..list });

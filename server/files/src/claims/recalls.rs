@@ -61,7 +61,7 @@ impl FileService {
     ) -> Result<Exclusion<'a>, Failure> {
         self.claims.borrow_mut().begin_exclusion(fid);
         let exclusion = Exclusion { service: self, fid };
-        if self.ctx.shared.map().has_format_19() && !Mutant::TruncateUnderClaims.is_active() {
+        if !Mutant::TruncateUnderClaims.is_active() {
             self.claims.borrow_mut().enter_unknown_holders(partition.id(), fid);
             let is_clear = || {
                 self.recall_all(partition, fid, Recaller::Truncate(truncater))

@@ -18,10 +18,8 @@ impl FileService {
         for fid in self.claims.borrow_mut().take_overwritten(served.id()) {
             self.note_overwritten(served, fid);
         }
-        // Before that format, no file has a holder, and the replicas cannot apply a fence.
-        let has_claims = self.ctx.shared.map().has_format_19();
         let state = served.state();
-        let recorded = state.files.iter().filter(|_| has_claims).map(|(fid, _)| fid);
+        let recorded = state.files.iter().map(|(fid, _)| fid);
         let now = self.ctx.rt.now();
         self.claims.borrow_mut().begin_grace(served.id(), served.tenure(), is_here, recorded, now);
     }

@@ -14,6 +14,7 @@ use futures_util::stream::{self, StreamExt};
 use super::findings::{Finding, Tenure};
 use super::{CHECKS_IN_FLIGHT, StrandedService};
 use crate::context::to_failure;
+use crate::owners::is_new_owner;
 use crate::stamp::stamp_of;
 
 /// A file counts as unreachable after two failed checks that are this far apart. One `ESTALE` can
@@ -170,7 +171,7 @@ impl StrandedService {
 
     /// Follows a direct chown or chmod, and recognizes an emptied file. `record` predates the stat.
     fn note_present(&self, file: &Candidate, record: &FileRecord, found: &Attributes) -> Presence {
-        if self.files.is_new_owner(record, Some(FileOwner::from(found))) {
+        if is_new_owner(record, Some(FileOwner::from(found))) {
             let files = self.files.clone();
             let partition = file.partition.clone();
             let fid = file.fid;

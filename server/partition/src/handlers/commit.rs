@@ -147,7 +147,6 @@ impl PartitionHost {
         self.free_before_commit(partition, commit);
         let is_combined = (is_thin(commit) || self.config.combines_all_commits)
             && class == ServiceClass::Client
-            && self.env.shared.map().has_format_11()
             && partition.has_other_writers(commit.descriptor.pg.session);
         let changes_survey =
             absent_members != 0 || self.is_first_exposed(partition, &commit.descriptor);
