@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use bb_cluster::ClusterMap;
 use bb_context::payer::{is_paced, payer_of};
-use bb_proto::qos::{Class, Draw, FilePayer, GetTerms, Payer, Stamp};
-use bb_proto::{Code, Failure, Fid, Kind, SessionId};
-use bb_qos::{Cost, Gate, Link, RecentMap, capability_in, send_draw};
+use bb_proto::qos::{Class, Draw, GetTerms, Payer};
+use bb_proto::{Code, Failure, Kind};
+use bb_qos::{Cost, Gate, Link, RecentMap, send_draw};
 use bb_runtime::Rt;
 use bb_transport::{Address, CallFuture, Incoming, Outgoing, Response};
 use futures_util::future::join_all;
@@ -22,10 +22,8 @@ use crate::FileContext;
 /// The longest delay of one attempt of a request.
 const DELAY_MAX: Duration = Duration::from_secs(30);
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
-/// How long gates, the payers of files and the verdicts on users are kept.
+/// How long gates and the verdicts on users are kept.
 const LIFETIME: Duration = Duration::from_secs(30);
-/// A read of blocks must not depend on the file's partition for longer.
-const FILE_PAYER_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Link for FileContext {
     fn rt(&self) -> &Rt {
@@ -47,7 +45,6 @@ pub struct Throttle {
     link: Rc<dyn Link>,
     /// By payer, and by whether the gate checks a paced client.
     gates: RecentMap<(Payer, bool), Rc<Gate>>,
-    file_payers: RecentMap<(Stamp, SessionId, Fid), Payer>,
     /// The traffic of paced clients since the last report, by user.
     served: RefCell<BTreeMap<u32, Cost>>,
     /// The users whose paced clients have exceeded a limit.
@@ -68,7 +65,6 @@ impl Throttle {
             link: Rc::new(ctx.clone()),
             ctx,
             gates: RecentMap::new(LIFETIME),
-            file_payers: RecentMap::new(LIFETIME),
             served: RefCell::default(),
             suspects: RecentMap::new(LIFETIME),
         })
@@ -98,27 +94,9 @@ impl Throttle {
         !is_paced(&request.header) || request.peer.user(0) != 0
     }
 
-    /// The payer of a request with a capability. The header of a released client names no
-    /// directory, and that of its mount no user, so the file's partition supplies them.
+    /// The payer of a request with a capability.
     pub async fn file_payer(&self, request: &Incoming) -> Payer {
-        let (payer, stamp, rt) = (payer_of(request), self.ctx.shared.rules_stamp(), &self.ctx.rt);
-        if is_paced(&request.header) || !stamp.has_rules() || payer.uid != 0 && !stamp.has_paths() {
-            return payer;
-        }
-        let Some(of) = capability_in(request.header.kind, &request.body) else { return payer };
-        let key = (stamp, of.session, of.fid);
-        let found = match self.file_payers.get(&key, rt.cached_now()) {
-            Some(known) => known,
-            None => {
-                let query = FilePayer { fid: of.fid.into(), session: of.session.0, stamp: stamp.0 };
-                let call = Box::pin(self.ctx.call_file(Kind::FilePayer, of.fid, &query));
-                let Ok(Ok(found)) = rt.timeout(FILE_PAYER_TIMEOUT, call).await else {
-                    return payer;
-                };
-                self.file_payers.keep(key, rt.now(), || found)
-            }
-        };
-        Payer { uid: if payer.uid == 0 { found.uid } else { payer.uid }, path: found.path, ..payer }
+        payer_of(request)
     }
 
     /// Admits a request that moves file data.
@@ -130,7 +108,7 @@ impl Throttle {
         }
         // The one byte makes an inline read wait for the cost of the earlier ones.
         let cost = if header.kind == Kind::GetInline { Cost::data(1) } else { cost };
-        self.admit(request, self.file_payer(request).await, cost.with(Class::Operations, 1)).await
+        self.admit(request, payer_of(request), cost.with(Class::Operations, 1)).await
     }
 
     /// Admits a paced client's request. It waits only if its user has exceeded a limit.

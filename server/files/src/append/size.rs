@@ -1,10 +1,11 @@
 //! The changes of a file's size that must be ordered against its appends: raising it to data that no
-//! client has reported, and reserving a range for a client that sends no `Append`.
+//! client has reported, and reserving a range for a `FileSize` request. A client of release 0.5 sends
+//! that instead of an `Append` while its copy of the map lacks format 8.
 
 use std::rc::Rc;
 
 use bb_partition::Partition;
-use bb_partition::file::{FileChange, FileOutcome, FileRecord};
+use bb_partition::file::{FileChange, FileRecord};
 use bb_proto::meta::{AppendOutcome, AppendReply, FileSize, FileState, RegionEnd};
 use bb_proto::{Code, Failure, Fid, Kind, RegionIndex, SessionId, TruncateEpoch};
 use bb_runtime::boxed;
@@ -29,10 +30,10 @@ impl FileService {
     ) -> LocalBoxFuture<'a, Result<FileChange, Failure>> {
         boxed(|| async move {
             let is_at_boundary = end > 0 && end.trailing_zeros() >= u32::from(record.region_log2);
-            let found =
-                if is_at_boundary { self.region_end(fid, record, end - 1, 0).await? } else { None };
-            let (epoch, size) = found.map_or((epoch, end), |at| (TruncateEpoch(at.epoch), at.end));
-            Ok(FileChange::RaiseSize { epoch, size, mtime_ns: 0 })
+            if !is_at_boundary {
+                return Ok(FileChange::RaiseSize { epoch, size: end, mtime_ns: 0 });
+            }
+            Ok(raise_to(&self.region_end(fid, record, end - 1, 0).await?))
         })
     }
 
@@ -45,37 +46,32 @@ impl FileService {
     ) -> Result<u64, Failure> {
         for _ in 0..RESERVE_ATTEMPTS {
             let record = self.record(partition, fid).ok_or_else(stale)?;
-            let limit = self.size_limit(&record);
-            limit.check(record.size + 1)?;
-            let change = match self.region_end(fid, &record, record.size, len).await? {
-                Some(found) if found.outcome() == AppendOutcome::Done => return Ok(found.end),
-                Some(AppendReply { epoch, end, .. }) => {
-                    FileChange::RaiseSize { epoch: TruncateEpoch(epoch), size: end, mtime_ns: 0 }
-                }
-                None => FileChange::AppendUpTo { len, size_max: limit.bytes() },
-            };
-            if let FileOutcome::Reserved { at } = self.change(partition, fid, change).await? {
-                return Ok(at);
+            self.size_limit(&record).check(record.size + 1)?;
+            let found = self.region_end(fid, &record, record.size, len).await?;
+            if found.outcome() == AppendOutcome::Done {
+                return Ok(found.end);
             }
+            self.change(partition, fid, raise_to(&found)).await?;
         }
         Err(Failure::new(Code::Busy, "the end of the file moved during a reservation"))
     }
 
-    /// Returns `None` if the region's primary is an older server, which places no appends.
+    /// Asks the region that contains `offset` for the end of the file, and to `reserve` bytes there.
     async fn region_end(
         &self,
         fid: Fid,
         record: &FileRecord,
         offset: u64,
         reserve: u64,
-    ) -> Result<Option<AppendReply>, Failure> {
+    ) -> Result<AppendReply, Failure> {
         let region = RegionIndex(u32::try_from(offset >> record.region_log2).unwrap_or(u32::MAX));
         let request = RegionEnd { fid: fid.into(), offset, reserve };
-        match self.ctx.call(Kind::RegionEnd, self.ctx.partition_of(fid, region), &request).await {
-            Err(failure) if failure.kind() == Code::Unsupported => Ok(None),
-            reply => reply.map(Some),
-        }
+        self.ctx.call(Kind::RegionEnd, self.ctx.partition_of(fid, region), &request).await
     }
+}
+
+const fn raise_to(found: &AppendReply) -> FileChange {
+    FileChange::RaiseSize { epoch: TruncateEpoch(found.epoch), size: found.end, mtime_ns: 0 }
 }
 
 impl FileEnd<'_> {

@@ -20,7 +20,7 @@ use super::file::{Conditions, FileClaims};
 use crate::opens::Open;
 use crate::service::{FileService, stale};
 
-/// True for a writer that has chosen close-to-open consistency, or whose client cannot claim.
+/// True for a writer that has chosen close-to-open consistency, or otherwise opens without claims.
 pub(crate) const fn writes_unclaimed(rights: Rights) -> bool {
     rights.after_exchange().allows(Rights::WRITE) && !rights.allows(Rights::CLAIM)
 }
