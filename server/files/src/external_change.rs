@@ -116,7 +116,7 @@ impl FileService {
     /// Whether a stat counts the buffered bytes of a file.
     pub(super) fn is_worth_counting(&self, fid: Fid, record: &FileRecord) -> bool {
         record.size > COUNTED_BYTES_MIN
-            && !self.has_writer(fid)
+            && !self.opens.has_writer(fid)
             && record.regions().nth(COUNTED_REGIONS_MAX).is_none()
     }
 
@@ -200,7 +200,7 @@ impl FileService {
             && record.stamp.size > 0
             && !record.runs.is_empty()
             && !is_mismatch_expected(record)
-            && !self.has_writer(fid)
+            && !self.opens.has_writer(fid)
             && record.key.tree().is_none()
     }
 

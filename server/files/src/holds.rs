@@ -291,7 +291,8 @@ impl FileService {
         };
         // After a failover, most writers are unknown. Their data must not wait for recalls.
         let is_only_data = request.header.kind == Kind::Commit && Commit::closing(body).is_none();
-        let is_known = if is_only_data { self.may_have_writer(fid) } else { self.has_writer(fid) };
+        let is_known =
+            if is_only_data { self.may_have_writer(fid) } else { self.opens.has_writer(fid) };
         if is_known && !self.is_abandoned(partition, fid) || !rights.allows(Rights::WRITE) {
             return None;
         }

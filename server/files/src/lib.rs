@@ -62,6 +62,7 @@ pub mod opens;
 mod overwritten;
 mod owners;
 mod payers;
+mod public;
 mod quarantine;
 mod racing_opens;
 mod registration;

@@ -177,6 +177,11 @@ impl Opens {
         self.files.borrow().range((fid, 0)..).next().is_some_and(|((next, _), _)| *next == fid)
     }
 
+    /// True if the file is known to be open for writing.
+    pub(crate) fn has_writer(&self, fid: Fid) -> bool {
+        self.any(fid, |open| open.rights.allows(Rights::WRITE))
+    }
+
     /// True if a known open of the file writes without claims.
     pub fn has_unclaimed_writer(&self, fid: Fid) -> bool {
         self.unclaimed_writers.borrow().range((fid, 0)..=(fid, u64::MAX)).next().is_some()

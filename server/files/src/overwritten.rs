@@ -8,10 +8,10 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use bb_partition::Partition;
-use bb_proto::{Fid, Rights};
-use bb_runtime::Instant;
+use bb_proto::Fid;
+use bb_runtime::{Instant, Rt};
 
-use crate::FileService;
+use super::opens::Opens;
 
 /// Further files wait for `sync-age`.
 const FILES_MAX: usize = 16_384;
@@ -29,44 +29,49 @@ struct Marked {
     closed_at: Option<Instant>,
 }
 
-#[derive(Default)]
+/// The overwritten files of a shard that wait for their sync.
 pub(crate) struct Overwritten {
+    rt: Rt,
+    opens: Rc<Opens>,
     files: RefCell<BTreeMap<Fid, Marked>>,
     next_check: Cell<Instant>,
 }
 
 impl Overwritten {
-    pub fn files(&self) -> impl Iterator<Item = Fid> + use<> {
+    pub(crate) fn new(rt: Rt, opens: Rc<Opens>) -> Rc<Self> {
+        Rc::new(Self { rt, opens, files: RefCell::default(), next_check: Cell::default() })
+    }
+
+    pub(crate) fn files(&self) -> impl Iterator<Item = Fid> + use<> {
         Vec::from_iter(self.files.borrow().keys().copied()).into_iter()
     }
-}
 
-impl FileService {
     pub(crate) fn note_overwritten(&self, partition: &Rc<Partition>, fid: Fid) {
-        let mut files = self.overwritten.files.borrow_mut();
+        let mut files = self.files.borrow_mut();
         if files.len() < FILES_MAX {
-            let expires_at = self.ctx.rt.now() + WRITER_WAIT;
+            let expires_at = self.rt.now() + WRITER_WAIT;
             let partition = Rc::downgrade(partition);
             // Continuous removals must not keep postponing the sync of a successor.
             let closed_at = files.get(&fid).and_then(|marked| marked.closed_at);
             files.insert(fid, Marked { partition, expires_at, closed_at });
         }
+        assert!(files.len() <= FILES_MAX, "the overwritten files are bounded");
     }
 
     /// Takes the overwritten files that have new data, and were closed at least a second ago.
     pub fn take_overwritten(&self) -> Vec<(Rc<Partition>, Fid)> {
-        let now = self.ctx.rt.now();
+        let now = self.rt.now();
         let mut closed = Vec::new();
-        if now < self.overwritten.next_check.get() {
+        if now < self.next_check.get() {
             return closed;
         }
-        self.overwritten.next_check.set(now + CHECK_INTERVAL);
-        self.overwritten.files.borrow_mut().retain(|fid, marked| {
+        self.next_check.set(now + CHECK_INTERVAL);
+        self.files.borrow_mut().retain(|fid, marked| {
             let Some(partition) = marked.partition.upgrade().filter(|partition| partition.serves())
             else {
                 return false;
             };
-            if self.opens.any(*fid, |open| open.rights.allows(Rights::WRITE)) {
+            if self.opens.has_writer(*fid) {
                 marked.expires_at = now + WRITER_WAIT;
                 marked.closed_at = None;
                 return true;

@@ -47,7 +47,7 @@ use super::successors::{OwnedPath, Successors};
 /// Serves the files of this node's partitions.
 pub struct FileService {
     pub(super) ctx: FileContext,
-    pub(super) opens: Opens,
+    pub(super) opens: Rc<Opens>,
     pub(super) dir_sync: Rc<DirSync>,
     pub(super) locks: FileLocks,
     /// Serializes the appends to the files that end in this shard's regions.
@@ -60,8 +60,8 @@ pub struct FileService {
     pub(super) removals: Removals,
     removal_turns: RemovalTurns,
     pub(super) waiting_drops: WaitingDrops,
-    pub(super) successors: Successors,
-    pub(super) overwritten: Overwritten,
+    pub(super) successors: Rc<Successors>,
+    pub(super) overwritten: Rc<Overwritten>,
     /// Files that have a background task, with the tenure of their partition.
     pub(super) background_tasks: RefCell<BTreeSet<(Fid, u64)>>,
     /// Limits concurrent background tasks. When a grace period ends, thousands of deleted files may
@@ -92,15 +92,14 @@ pub(super) fn check_tenure(partition: &Partition, tenure: Option<u64>) -> Result
 impl FileService {
     /// Creates the service with no known opens. `grace` is how long clients have to reclaim theirs.
     pub fn new(ctx: FileContext, grace: Duration) -> Rc<Self> {
-        let opens = Opens::new(ctx.rt.now() + grace);
-        let (locks, background_tasks) = (FileLocks::default(), RefCell::default());
-        let finishing = Semaphore::new(BACKGROUND_TASKS_MAX);
-        let names = Rc::default();
+        let opens = Rc::new(Opens::new(ctx.rt.now() + grace));
+        let overwritten = Overwritten::new(ctx.rt.clone(), opens.clone());
+        let successors = Successors::new(ctx.rt.clone(), overwritten.clone());
         Rc::new(Self {
             ctx,
             opens,
-            dir_sync: names,
-            locks,
+            dir_sync: Rc::default(),
+            locks: FileLocks::default(),
             append_locks: FileLocks::default(),
             registrations: SingleFlight::default(),
             advisory: AdvisoryLocks::new(grace),
@@ -109,10 +108,10 @@ impl FileService {
             removals: Removals::default(),
             removal_turns: RemovalTurns::default(),
             waiting_drops: WaitingDrops::default(),
-            successors: Successors::default(),
-            overwritten: Overwritten::default(),
-            background_tasks,
-            background_permits: finishing,
+            successors,
+            overwritten,
+            background_tasks: RefCell::default(),
+            background_permits: Semaphore::new(BACKGROUND_TASKS_MAX),
             grace,
         })
     }
@@ -333,20 +332,15 @@ impl FileService {
         partition.file(fid).filter(|record| !record.is_unidentified())
     }
 
-    /// Whether the file is known to be open for writing.
-    pub fn has_writer(&self, fid: Fid) -> bool {
-        self.opens.any(fid, |open| open.rights.allows(Rights::WRITE))
-    }
-
     /// Whether the file has a writer, or one may still reclaim its open.
     pub fn may_have_writer(&self, fid: Fid) -> bool {
-        self.has_writer(fid) || self.may_be_reclaimed(fid)
+        self.opens.has_writer(fid) || self.may_be_reclaimed(fid)
     }
 
     /// Whether the file is worth several stripes on the BFS, or has a writer that may make it so.
     pub fn may_be_large(&self, partition: &Partition, fid: Fid) -> bool {
         let size = partition.file(fid).map_or(0, |record| record.size);
-        size > bb_bfs::UNSTRIPED_BYTES_MAX || self.has_writer(fid)
+        size > bb_bfs::UNSTRIPED_BYTES_MAX || self.opens.has_writer(fid)
     }
 
     /// Rebuilds the full BFS handle from a record's key.
@@ -381,7 +375,11 @@ impl FileService {
             record = self.record(partition, fid).ok_or_else(stale)?;
         }
         if let Some(owner) = request.file_owner.filter(|_| is_writer) {
-            self.note_if_awaited(partition, fid, OwnedPath { uid: owner.uid, path: &request.path });
+            self.successors.note_if_awaited(
+                partition,
+                fid,
+                OwnedPath { uid: owner.uid, path: &request.path },
+            );
         }
         let claim_stamp = self.claim_at_open(partition, &request, &record);
         let mut handle =
@@ -588,7 +586,7 @@ impl FileService {
                 }),
                 mtime_ns: record.shown_mtime_ns(),
                 is_settled: !is_quarantined
-                    && !self.has_writer(fid)
+                    && !self.opens.has_writer(fid)
                     && self.ctx.rt.now() >= self.opens.grace_until()
                     && self.ctx.is_settled(request.ctime_ns),
             }),
@@ -618,9 +616,13 @@ impl FileService {
     ) -> Result<FileState, Failure> {
         let fid = Fid::from(message.fid);
         if message.has_replaced {
-            self.note_overwritten(partition, fid);
+            self.overwritten.note_overwritten(partition, fid);
         } else if let Some(owner) = self.record(partition, fid).and_then(|record| record.owner) {
-            self.note_if_awaited(partition, fid, OwnedPath { uid: owner.uid, path: &message.path });
+            self.successors.note_if_awaited(
+                partition,
+                fid,
+                OwnedPath { uid: owner.uid, path: &message.path },
+            );
         }
         self.set_path(partition, fid, &message.path).await?;
         self.status_changed(partition, fid).await?;

@@ -22,14 +22,13 @@ use bb_partition::file::FileRecord;
 use bb_partition::{Partition, PartitionHost};
 use bb_proto::meta::{Done, Rotation, decode, encode};
 use bb_proto::{Failure, Fid};
-use bb_runtime::Instant;
 use bb_runtime::limiter::Rate;
+use bb_runtime::{Instant, Rt};
 use bb_transport::{Incoming, Response};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::eviction::SWEEP_BATCH;
-use super::overwritten::WRITER_WAIT;
-use super::service::FileService;
+use super::overwritten::{Overwritten, WRITER_WAIT};
 
 /// A shard ignores further keys. Their files wait for `sync-age`.
 const KEYS_MAX: usize = 65_536;
@@ -108,8 +107,9 @@ impl<'a> OwnedPath<'a> {
 }
 
 /// The keys that a shard has received.
-#[derive(Default)]
 pub(super) struct Successors {
+    rt: Rt,
+    overwritten: Rc<Overwritten>,
     /// The keys for the next search.
     present: RefCell<BTreeSet<u64>>,
     /// The keys for new writers, and when they expire.
@@ -118,13 +118,21 @@ pub(super) struct Successors {
 }
 
 impl Successors {
+    pub(crate) fn new(rt: Rt, overwritten: Rc<Overwritten>) -> Rc<Self> {
+        Rc::new(Self {
+            rt,
+            overwritten,
+            present: RefCell::default(),
+            future: RefCell::default(),
+            is_searching: Cell::new(false),
+        })
+    }
+
     fn is_awaited(&self, file: OwnedPath<'_>, now: Instant) -> bool {
         let future = self.future.borrow();
         !future.is_empty() && future.get(&file.future_key()).is_some_and(|until| now < *until)
     }
-}
 
-impl FileService {
     /// Handles `Kind::Rotation`.
     ///
     /// # Errors
@@ -135,27 +143,29 @@ impl FileService {
         request: &Incoming,
     ) -> Result<Response, Failure> {
         let rotation: Rotation = decode(&request.body)?;
-        let now = self.ctx.rt.now();
-        let mut future = self.successors.future.borrow_mut();
+        let now = self.rt.now();
+        let mut future = self.future.borrow_mut();
         future.retain(|_, until| now < *until);
         let room = KEYS_MAX.saturating_sub(future.len());
         future.extend(rotation.future.iter().take(room).map(|key| (*key, now + WRITER_WAIT)));
-        let mut present = self.successors.present.borrow_mut();
+        let mut present = self.present.borrow_mut();
         let room = KEYS_MAX.saturating_sub(present.len());
         present.extend(rotation.present.iter().take(room));
-        if !self.successors.is_searching.replace(true) {
+        assert!(present.len().max(future.len()) <= KEYS_MAX, "the keys are bounded");
+        if !self.is_searching.replace(true) {
             let this = self.clone();
             let host = host.clone();
-            self.ctx.rt.spawn(async move { this.search_successors(&host).await });
+            self.rt.spawn(async move { this.search_successors(&host).await });
         }
         Ok(Response::body(encode(&Done {})))
     }
 
     async fn search_successors(&self, host: &PartitionHost) {
         loop {
-            let keys = self.successors.present.take();
+            assert!(self.is_searching.get(), "only its own task ends a search");
+            let keys = self.present.take();
             if keys.is_empty() {
-                return self.successors.is_searching.set(false);
+                return self.is_searching.set(false);
             }
             let mut records = 0;
             for partition in host.partitions() {
@@ -163,10 +173,10 @@ impl FileService {
                 let mut after = None;
                 while let Some(last) = self.mark_successors(&partition, after, &keys) {
                     after = Some(last);
-                    self.ctx.rt.yield_to_io().await;
+                    self.rt.yield_to_io().await;
                 }
             }
-            self.ctx.rt.sleep(SEARCHED_RECORDS.cost(records).max(PAUSE_MIN)).await;
+            self.rt.sleep(SEARCHED_RECORDS.cost(records).max(PAUSE_MIN)).await;
         }
     }
 
@@ -178,26 +188,26 @@ impl FileService {
         keys: &BTreeSet<u64>,
     ) -> Option<Fid> {
         let state = partition.state();
-        let now = self.ctx.rt.now();
+        let now = self.rt.now();
         let is_successor = |file: OwnedPath<'_>| {
             file.directory_keys().chain(file.name_keys()).any(|key| keys.contains(&key))
-                || self.successors.is_awaited(file, now)
+                || self.is_awaited(file, now)
         };
         let mut last = None;
         for (fid, record) in state.files.iter_after(after).take(SWEEP_BATCH) {
             last = Some(fid);
             let has_name = !record.rare().dropping && !record.rare().hidden;
             if has_name && !record.is_synced() && OwnedPath::of(record).is_some_and(is_successor) {
-                self.note_overwritten(partition, fid);
+                self.overwritten.note_overwritten(partition, fid);
             }
         }
         last
     }
 
     /// Checks whether a file that is being written or has got a new name is an awaited successor.
-    pub(super) fn note_if_awaited(&self, partition: &Rc<Partition>, fid: Fid, file: OwnedPath<'_>) {
-        if self.successors.is_awaited(file, self.ctx.rt.now()) {
-            self.note_overwritten(partition, fid);
+    pub(crate) fn note_if_awaited(&self, partition: &Rc<Partition>, fid: Fid, file: OwnedPath<'_>) {
+        if self.is_awaited(file, self.rt.now()) {
+            self.overwritten.note_overwritten(partition, fid);
         }
     }
 }

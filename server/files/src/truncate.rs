@@ -90,7 +90,7 @@ impl FileService {
             self.check_truncate(&capability, &known, request.size).await?;
             self.clear_set_id_for(partition, &capability, &known).await?;
             if request.size < known.stamp.size {
-                self.note_overwritten(partition, fid);
+                self.overwritten.note_overwritten(partition, fid);
             }
             let begin = FileChange::TruncateBegin {
                 size: request.size,

@@ -53,7 +53,7 @@ impl FileService {
     /// Whether a file has a writer, or changes that its backing file lacks.
     pub async fn has_changes(&self, partition: &Partition, fid: Fid) -> Result<bool, Failure> {
         let Some(record) = self.live_record(partition, fid) else { return Ok(false) };
-        if self.has_writer(fid) || record.size != record.stamp.size {
+        if self.opens.has_writer(fid) || record.size != record.stamp.size {
             return Ok(true);
         }
         let counts = self.count(fid, &record).await?;

@@ -16,7 +16,7 @@ impl FileService {
     /// Starts to await the holders of a newly served partition, whose files `is_here` selects.
     pub(crate) fn begin_claim_grace(&self, served: &Rc<Partition>, is_here: impl Fn(Fid) -> bool) {
         for fid in self.claims.borrow_mut().take_overwritten(served.id()) {
-            self.note_overwritten(served, fid);
+            self.overwritten.note_overwritten(served, fid);
         }
         let state = served.state();
         let recorded = state.files.iter().map(|(fid, _)| fid);
