@@ -84,7 +84,7 @@ impl FileService {
                     None => None,
                 };
                 if shown.is_some() || has_others {
-                    let bytes = self.count(fid, &record).await?;
+                    let bytes = self.records.count(fid, &record).await?;
                     if bytes.dirty + bytes.pending + bytes.clean > 0 {
                         reply.paths.extend(shown);
                         reply.is_incomplete |= has_others;
@@ -96,7 +96,7 @@ impl FileService {
     }
 
     async fn names_of(&self, record: &FileRecord) -> Result<Names, BfsError> {
-        let (bfs, handle) = (&*self.ctx.bfs, self.bfs_handle(&record.key));
+        let (bfs, handle) = (&*self.ctx.bfs, self.records.bfs_handle(&record.key));
         let links = match confirmed(bfs, bfs.stat(&handle).await).await {
             // The file was deleted directly on the BFS.
             Err(BfsError::Errno(libc::ESTALE)) => 0,

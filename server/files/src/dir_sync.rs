@@ -23,7 +23,8 @@ use bb_proto::{Failure, Fid};
 use futures_channel::oneshot;
 
 use super::context::{FileContext, to_failure};
-use super::service::{FileService, stale};
+use super::records::stale;
+use super::service::FileService;
 
 /// Minimum number of files cached as durable, at 16 bytes each. An evicted file costs one more
 /// directory fsync.
@@ -182,7 +183,7 @@ impl FileService {
         if Mutant::ForgetName.is_active() || self.dir_sync.wait_durable(fid).await {
             return Ok(());
         }
-        let record = self.record(partition, fid).ok_or_else(stale)?;
+        let record = self.records.record(partition, fid).ok_or_else(stale)?;
         // The name of a file in a write-back tree is in the log.
         if record.rare().hidden || record.key.tree().is_some() {
             return Ok(());
@@ -192,7 +193,7 @@ impl FileService {
         let named = if needs_barrier(&*self.ctx.bfs) {
             self.ctx.bfs.commit_metadata().await
         } else {
-            let (bfs, bfs_handle) = (&self.ctx.bfs, self.bfs_handle(&record.key));
+            let (bfs, bfs_handle) = (&self.ctx.bfs, self.records.bfs_handle(&record.key));
             match self.ctx.retry_if_stale(|| bfs.fsync_name(&bfs_handle)).await {
                 // The file may still exist, and a client takes `StaleFile` to mean that it does
                 // not. A sync of the whole file system covers its name wherever it is.

@@ -257,7 +257,7 @@ impl FileService {
     fn evict_read_batch(self: &Rc<Self>) {
         for (fid, partition) in self.evictions.read_batch.take() {
             if let Some(partition) = partition.upgrade().filter(|partition| partition.serves())
-                && let Some(record) = self.record(&partition, fid)
+                && let Some(record) = self.records.record(&partition, fid)
             {
                 self.evict_if_unused(&partition, fid, &record);
             }
@@ -289,7 +289,7 @@ impl FileService {
     ) -> Result<(), Failure> {
         let tenure = partition.tenure();
         let unused = || {
-            self.record(partition, fid).filter(|record| {
+            self.records.record(partition, fid).filter(|record| {
                 record.epoch == epoch && self.is_unused(&partition.state(), fid, record)
             })
         };
@@ -299,7 +299,7 @@ impl FileService {
         let name = |region: RegionIndex| RegionName { fid: fid.into(), region: region.0 };
         let remote = record.regions().filter(is_remote);
         self.ctx.notify_regions(Kind::RegionEvict, fid, remote, name).await?;
-        let _lock = self.locks.lock(fid).await;
+        let _lock = self.records.lock(fid).await;
         if unused().is_none_or(|now| now.runs != record.runs) {
             return Ok(());
         }
@@ -313,7 +313,7 @@ impl FileService {
         }
         // No data is left for the note to protect.
         if let Some(op) = record.failure_note() {
-            self.change_within(partition, tenure, fid, FileChange::Dequeue { op }).await?;
+            self.records.change_within(partition, tenure, fid, FileChange::Dequeue { op }).await?;
         }
         if !record.is_redundant() || !record.rare().truncates.is_empty() {
             self.evictions.evicted_at(fid).set(self.ctx.shared.tick());
@@ -321,13 +321,15 @@ impl FileService {
         if record.is_redundant() {
             // This is the close of every file that was only read through, so do not wait for the
             // log.
-            self.change_no_wait(partition, fid, FileChange::Evict).await?;
+            self.records.change_no_wait(partition, fid, FileChange::Evict).await?;
         } else {
-            self.change_within(partition, tenure, fid, FileChange::EvictWithRegions).await?;
+            self.records
+                .change_within(partition, tenure, fid, FileChange::EvictWithRegions)
+                .await?;
             // The record answered requests until now.
             self.evictions.evicted_at(fid).set(self.ctx.shared.tick());
         }
-        self.forget(fid, &self.bfs_handle(&record.key)).await;
+        self.forget(fid, &self.records.bfs_handle(&record.key)).await;
         Ok(())
     }
 

@@ -6,23 +6,16 @@ use bb_mutants::Mutant;
 use bb_partition::Partition;
 use bb_partition::file::FileChange;
 use bb_partition::file::record::FileRecord;
-use bb_proto::meta::{
-    Attributes, BfsStamp, FileCheck, FileCheckReply, FileState, RegionOperation,
-    RegionOperationReply, Residency,
-};
-use bb_proto::{Code, Failure, Fid, Kind, RegionIndex, Tick};
+use bb_proto::meta::{Attributes, BfsStamp, FileCheck, FileCheckReply, FileState};
+use bb_proto::{Code, Failure, Fid, Tick};
 
 use super::context::to_failure;
-use super::identify::is_unidentified;
-use super::owners::is_new_owner;
-use super::quarantine::SIZE_MIN;
+use super::records::identify::is_unidentified;
+use super::records::owners::is_new_owner;
+use super::records::quarantine::SIZE_MIN;
+use super::records::regions::COUNTED_BYTES_MIN;
 use super::service::FileService;
 use super::stamp::{Comparison, compare, stamp_of};
-
-/// A stat does not count the bytes of a smaller file, because its holes do not matter.
-const COUNTED_BYTES_MIN: u64 = 64 << 10;
-/// A stat does not count the bytes of a file with more regions, because each takes a request.
-const COUNTED_REGIONS_MAX: usize = 16;
 
 /// What a check does with the clean data of a file whose backing file was emptied.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -41,23 +34,23 @@ impl FileService {
         request: &FileCheck,
     ) -> Result<FileCheckReply, Failure> {
         let fid = Fid::from(request.fid);
-        if self.is_quarantined(partition, fid) {
-            Box::pin(self.await_creator(partition, fid, request.stamp)).await;
+        if self.records.is_quarantined(partition, fid) {
+            Box::pin(self.records.await_creator(partition, fid, request.stamp)).await;
         }
         let state = self.check(partition, request).await?;
         let (may_be_deleted, mut state) = (state.is_none(), state.unwrap_or_default());
-        if request.stamp.size == 0 && self.is_quarantined(partition, fid) {
+        if request.stamp.size == 0 && self.records.is_quarantined(partition, fid) {
             (state.known, state.size) = (true, state.size.max(SIZE_MIN));
         }
-        let kept_ctime_ns = self.kept_ctime(partition, fid, request.status).await;
+        let kept_ctime_ns = self.records.kept_ctime(partition, fid, request.status).await;
         if request.count_bytes
             && state.size > COUNTED_BYTES_MIN
-            && let Some(record) = self.record(partition, fid)
-            && self.is_worth_counting(fid, &record)
+            && let Some(record) = self.records.record(partition, fid)
+            && self.records.is_worth_counting(fid, &record)
         {
             // A drop during the count would make the file look like one hole.
-            let counts = self.count(fid, &record).await.ok();
-            state.bytes = counts.filter(|_| self.live_record(partition, fid).is_some());
+            let counts = self.records.count(fid, &record).await.ok();
+            state.bytes = counts.filter(|_| self.records.live_record(partition, fid).is_some());
         }
         Ok(FileCheckReply { state, kept_ctime_ns, may_be_deleted })
     }
@@ -71,21 +64,21 @@ impl FileService {
     ) -> Result<Option<FileState>, Failure> {
         let fid = Fid::from(request.fid);
         if is_unidentified(partition, fid) {
-            let _lock = self.locks.lock(fid).await;
-            self.identify(partition, fid, &request.bfs_handle).await?;
+            let _lock = self.records.lock(fid).await;
+            self.records.identify(partition, fid, &request.bfs_handle).await?;
         }
-        if let Some(record) = self.live_record(partition, fid) {
+        if let Some(record) = self.records.live_record(partition, fid) {
             let is_same = match record.rare().emptied {
                 true => request.stamp.size == 0,
                 false => record.stamp == request.stamp || is_mismatch_expected(&record),
             };
             let has_new_owner = is_new_owner(&record, request.file_owner);
             if is_same && !has_new_owner {
-                return Ok(Some(self.state(fid, &record)));
+                return Ok(Some(self.records.state(fid, &record)));
             }
-            let _lock = self.locks.lock(fid).await;
+            let _lock = self.records.lock(fid).await;
             if has_new_owner {
-                Box::pin(self.refresh_owner(partition, fid)).await?;
+                Box::pin(self.records.refresh_owner(partition, fid)).await?;
             }
             let checked = match is_same {
                 true => Ok(()),
@@ -100,8 +93,8 @@ impl FileService {
                 result => result?,
             }
         }
-        if let Some(record) = self.record(partition, fid) {
-            return Ok((!record.rare().dropping).then(|| self.state(fid, &record)));
+        if let Some(record) = self.records.record(partition, fid) {
+            return Ok((!record.rare().dropping).then(|| self.records.state(fid, &record)));
         }
         match self.stat_if_evicted(fid, &request.bfs_handle, Tick(request.tick)).await {
             Ok(Some(Attributes { size, mtime_ns, .. })) => {
@@ -111,17 +104,6 @@ impl FileService {
             Err(failure) if failure.kind() == Code::StaleFile => Ok(None),
             Err(failure) => Err(failure),
         }
-    }
-
-    /// Whether a stat counts the buffered bytes of a file.
-    pub(super) fn is_worth_counting(&self, fid: Fid, record: &FileRecord) -> bool {
-        record.size > COUNTED_BYTES_MIN
-            && !self.opens.has_writer(fid)
-            && record.regions().nth(COUNTED_REGIONS_MAX).is_none()
-    }
-
-    pub(super) fn live_record(&self, partition: &Partition, fid: Fid) -> Option<FileRecord> {
-        self.record(partition, fid).filter(|record| !record.rare().dropping)
     }
 
     /// Runs before clean data is served. If the file may have changed out of band, its clean data
@@ -136,7 +118,7 @@ impl FileService {
         if_emptied: IfEmptied,
     ) -> Result<(), Failure> {
         let tenure = partition.tenure();
-        let Some(record) = self.record(partition, fid) else { return Ok(()) };
+        let Some(record) = self.records.record(partition, fid) else { return Ok(()) };
         if compare(&record, seen, seen_ctime_ns) == Comparison::Same
             || is_mismatch_expected(&record)
             || Mutant::IgnoreGuard.is_active()
@@ -145,52 +127,61 @@ impl FileService {
             return Ok(());
         }
         // The opener's stamp may predate one of Burstbay's own changes, so stat the file again.
-        let bfs_handle = self.bfs_handle(&record.key);
+        let bfs_handle = self.records.bfs_handle(&record.key);
         let found = self.ctx.retry_if_stale(|| self.ctx.bfs.stat(&bfs_handle)).await;
         let found = found.map_err(|error| to_failure(&error))?;
         let stamp = stamp_of(&found);
-        let Some(record) = self.record(partition, fid) else { return Ok(()) };
+        let Some(record) = self.records.record(partition, fid) else { return Ok(()) };
         let comparison = compare(&record, stamp, found.ctime_ns);
         if comparison == Comparison::Same || is_mismatch_expected(&record) {
             return Ok(());
         }
         let revalidation = self.ctx.revalidation(&record, &found);
         let purge = async || {
-            self.purge(&record, fid).await?;
+            self.records.purge(&record, fid).await?;
             self.recall_holders(fid);
             for change in revalidation {
-                self.change_within(partition, tenure, fid, change).await?;
+                self.records.change_within(partition, tenure, fid, change).await?;
             }
             Ok::<(), Failure>(())
         };
         if comparison == Comparison::Suspect {
             return purge().await;
         }
-        let counts = self.count(fid, &record).await?;
+        let counts = self.records.count(fid, &record).await?;
         let size_is_dirty = record.size != record.stamp.size && counts.fragments == 0;
         if counts.dirty > 0 || counts.pending > 0 || size_is_dirty {
             let conflict = FileChange::SetConflict { conflict: true };
-            return self.change_within(partition, tenure, fid, conflict).await.map(drop);
+            return self.records.change_within(partition, tenure, fid, conflict).await.map(drop);
         }
         let has_clean_data = counts.clean + counts.deletable > 0;
         if if_emptied == IfEmptied::Keep
             && has_clean_data
             && self.may_keep_emptied(fid, &record, stamp)
         {
-            return self
-                .change_within(partition, tenure, fid, FileChange::SetEmptied)
-                .await
-                .map(drop);
+            return self.log_and_recall(partition, tenure, fid, FileChange::SetEmptied).await;
         }
         purge().await?;
         // A client may have written meanwhile, which makes this a conflict after all.
-        let counts = self.count(fid, &record).await?;
-        let change = if counts.dirty > 0 || counts.pending > 0 {
-            FileChange::SetConflict { conflict: true }
-        } else {
-            FileChange::Rebase { stamp }
-        };
-        self.change_within(partition, tenure, fid, change).await.map(drop)
+        let counts = self.records.count(fid, &record).await?;
+        if counts.dirty > 0 || counts.pending > 0 {
+            let conflict = FileChange::SetConflict { conflict: true };
+            return self.records.change_within(partition, tenure, fid, conflict).await.map(drop);
+        }
+        self.log_and_recall(partition, tenure, fid, FileChange::Rebase { stamp }).await
+    }
+
+    /// Logs that the file has other contents. Its holders drop their caches even if that fails.
+    async fn log_and_recall(
+        &self,
+        partition: &Rc<Partition>,
+        tenure: Option<u64>,
+        fid: Fid,
+        change: FileChange,
+    ) -> Result<(), Failure> {
+        let logged = self.records.change_within(partition, tenure, fid, change).await;
+        self.recall_holders(fid);
+        logged.map(drop)
     }
 
     /// Whether a file with the stamp `found` was emptied out of band, and can keep its former data.
@@ -202,30 +193,6 @@ impl FileService {
             && !is_mismatch_expected(record)
             && !self.opens.has_writer(fid)
             && record.key.tree().is_none()
-    }
-
-    /// Purges all clean data of a file.
-    pub(super) async fn purge(&self, record: &FileRecord, fid: Fid) -> Result<(), Failure> {
-        let op = self.ctx.rt.random_u64();
-        let bfs_handle = self.bfs_handle(&record.key);
-        let request = |region: RegionIndex| RegionOperation {
-            fid: fid.into(),
-            region: region.0,
-            op,
-            residency: Residency::Purge.into(),
-            offset: 0,
-            end: u64::MAX,
-            bfs_handle: bfs_handle.clone(),
-            epoch: record.epoch.0,
-            size: record.size,
-            region_log2: u32::from(record.region_log2),
-            cancel: false,
-            with_mark: false,
-            requester: None,
-            wants_progress: false,
-        };
-        let on_reply = |_: RegionOperationReply| ();
-        self.ctx.call_regions(Kind::RegionOperation, fid, record.regions(), request, on_reply).await
     }
 }
 

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use bb_bfs::FoundFile;
 use bb_partition::Partition;
-use bb_partition::file::FileRecord;
 use bb_proto::lease::{
     Change, ChangeReply, EVERYTHING, FileCacheable, WAIT_MAX, file_key, owner_of,
 };
@@ -239,18 +238,12 @@ impl FileService {
     pub fn cacheable(&self, partition: &Partition, fid: Fid) -> FileCacheable {
         // A writer cannot reclaim its open without a record.
         let may_change = self.may_have_writer(fid) && partition.file(fid).is_some()
-            || self.is_quarantined(partition, fid)
-            || self.record(partition, fid).is_some_and(|record| record.rare().truncating.is_some());
+            || self.records.is_quarantined(partition, fid)
+            || self
+                .records
+                .record(partition, fid)
+                .is_some_and(|record| record.rare().truncating.is_some());
         FileCacheable { is_cacheable: !may_change }
-    }
-
-    /// Runs a server's correction of a size that a writer has not reported.
-    pub async fn resize<T>(
-        &self,
-        record: &FileRecord,
-        change: impl Future<Output = Result<T, Failure>>,
-    ) -> Result<T, Failure> {
-        Box::pin(self.ctx.change_file(&self.bfs_handle(&record.key), change)).await
     }
 
     /// True if the file's write-back tree ends or has ended in spite of its opens.
@@ -296,6 +289,6 @@ impl FileService {
         if is_known && !self.is_abandoned(partition, fid) || !rights.allows(Rights::WRITE) {
             return None;
         }
-        Some(self.bfs_handle(&self.record(partition, fid)?.key))
+        Some(self.records.bfs_handle(&self.records.record(partition, fid)?.key))
     }
 }

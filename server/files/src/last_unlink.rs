@@ -16,8 +16,9 @@ use bb_proto::meta::{BfsHandle, FileDrop, RegionName};
 use bb_proto::{Code, Failure, Fid, Kind, RegionIndex, ServiceClass};
 
 use super::context::{hidden_name, to_failure};
+use super::records::check_tenure;
 use super::retention::{REPLACEMENT_WAIT, may_retain};
-use super::service::{FileService, check_tenure};
+use super::service::FileService;
 
 /// Interval between background retries.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -48,24 +49,24 @@ impl FileService {
             self.removals.cancel(fid);
         }
         let tenure = partition.tenure();
-        let _lock = self.locks.lock(fid).await;
-        self.identify(partition, fid, &request.bfs_handle).await?;
+        let _lock = self.records.lock(fid).await;
+        self.records.identify(partition, fid, &request.bfs_handle).await?;
         // A former primary knows neither the record nor the opens, and would delete an open file.
         check_tenure(partition, tenure)?;
-        let Some(record) = self.record(partition, fid) else {
+        let Some(record) = self.records.record(partition, fid) else {
             // The file is not open and has no buffered data. It may still have a hidden link: if it
             // was open at the unlink, the last close may have removed the record before this
             // request arrived.
             return self.remove_hidden(fid).await;
         };
-        if self.bfs_handle(&record.key) != request.bfs_handle {
+        if self.records.bfs_handle(&record.key) != request.bfs_handle {
             return Ok(());
         }
         if self.opens.is_open(fid, self.ctx.rt.now()) && !record.rare().dropping {
             if request.last_link && !record.rare().deleted {
-                self.change(partition, fid, FileChange::SetDeleted).await?;
+                self.records.change(partition, fid, FileChange::SetDeleted).await?;
             } else if !record.rare().hidden {
-                self.change(partition, fid, FileChange::SetHidden { hidden: true }).await?;
+                self.records.change(partition, fid, FileChange::SetHidden { hidden: true }).await?;
             }
             // Drop the file after the grace period or at the last close.
             self.finish_later(partition, fid);
@@ -128,13 +129,13 @@ impl FileService {
         fid: Fid,
         last_link: bool,
     ) -> Result<(), Failure> {
-        let Some(record) = self.record(partition, fid) else { return Ok(()) };
+        let Some(record) = self.records.record(partition, fid) else { return Ok(()) };
         let rare = record.rare();
         let is_in_tree = record.key.tree().is_some();
         let mut may_be_hidden = !is_in_tree;
         let mut is_postponed = false;
         if !rare.dropping {
-            let bfs_handle = self.bfs_handle(&record.key);
+            let bfs_handle = self.records.bfs_handle(&record.key);
             let links = match is_in_tree {
                 true => Links::None,
                 false => self.links(fid, &bfs_handle, last_link || rare.deleted).await?,
@@ -147,7 +148,8 @@ impl FileService {
                         self.remove_hidden(fid).await?;
                     }
                     if rare.hidden {
-                        self.change(partition, fid, FileChange::SetHidden { hidden: false })
+                        self.records
+                            .change(partition, fid, FileChange::SetHidden { hidden: false })
                             .await?;
                     }
                     return Ok(());
@@ -168,7 +170,7 @@ impl FileService {
             if !may_be_hidden && !waits && self.drop_in_one_write(partition, fid).await? {
                 return Ok(());
             }
-            self.change(partition, fid, FileChange::DropBegin).await?;
+            self.records.change(partition, fid, FileChange::DropBegin).await?;
         }
         // The hidden link is the evidence, so it is removed only after the decision is logged.
         if may_be_hidden {
@@ -190,8 +192,11 @@ impl FileService {
         partition: &Rc<Partition>,
         fid: Fid,
     ) -> Result<bool, Failure> {
-        let local_record =
-            || self.record(partition, fid).filter(|record| self.is_local(partition, fid, record));
+        let local_record = || {
+            self.records
+                .record(partition, fid)
+                .filter(|record| self.is_local(partition, fid, record))
+        };
         if local_record().is_none() {
             return Ok(false);
         }
@@ -224,8 +229,8 @@ impl FileService {
             let mutation = Mutation::Region(RegionMutation::Drop { id, tick });
             partition.submit_ahead(tenure, ServiceClass::Client, mutation).await?;
         }
-        self.change_within(partition, tenure, fid, FileChange::DropEnd).await?;
-        self.forget(fid, &self.bfs_handle(&record.key)).await;
+        self.records.change_within(partition, tenure, fid, FileChange::DropEnd).await?;
+        self.forget(fid, &self.records.bfs_handle(&record.key)).await;
         Ok(())
     }
 
@@ -244,8 +249,8 @@ impl FileService {
         self.ctx.notify_regions(Kind::RegionDrop, fid, record.regions(), name).await?;
         self.evictions.note_drop(fid, self.ctx.shared.tick());
         // If this record is lost, the next primary drops the regions again and logs it.
-        self.change_no_wait(partition, fid, FileChange::DropEnd).await?;
-        self.forget(fid, &self.bfs_handle(&record.key)).await;
+        self.records.change_no_wait(partition, fid, FileChange::DropEnd).await?;
+        self.forget(fid, &self.records.bfs_handle(&record.key)).await;
         Ok(())
     }
 
@@ -271,7 +276,7 @@ impl FileService {
                     continue;
                 }
                 // A truncate can wait for hours for the sync of a server that is not fenced.
-                let record = this.record(&partition, fid);
+                let record = this.records.record(&partition, fid);
                 let permit =
                     record.is_none_or(|it| it.rare().truncating.is_none()).then_some(permit);
                 let Err(failure) = this.finish(&partition, tenure, fid).await else { break };
@@ -298,7 +303,7 @@ impl FileService {
             rare.hidden && !rare.dropping && rare.truncating.is_none()
         };
         self.opens.is_in_grace(fid, self.ctx.rt.now())
-            && self.record(partition, fid).is_some_and(only_hidden)
+            && self.records.record(partition, fid).is_some_and(only_hidden)
     }
 
     /// Makes one attempt. An unlinked file that is still open is left to its last close.
@@ -308,13 +313,13 @@ impl FileService {
         tenure: u64,
         fid: Fid,
     ) -> Result<(), Failure> {
-        let _lock = self.locks.lock(fid).await;
+        let _lock = self.records.lock(fid).await;
         if partition.tenure() != Some(tenure) {
             return Ok(());
         }
-        let Some(record) = self.record(partition, fid) else { return Ok(()) };
+        let Some(record) = self.records.record(partition, fid) else { return Ok(()) };
         if !record.rare().dropping {
-            self.finish_truncate(partition, fid).await?;
+            self.records.finish_truncate(partition, fid).await?;
         }
         let rare = record.rare();
         if rare.dropping {
@@ -338,7 +343,7 @@ impl FileService {
     /// `partition`.
     pub fn resume(self: &Rc<Self>, partition: &Rc<Partition>) {
         self.start_sweep(partition);
-        self.start_size_recovery(partition);
+        self.records.start_size_recovery(partition);
         let unfinished: Vec<Fid> = {
             let state = partition.state();
             let files = state.files.iter().filter(|(_, record)| {

@@ -19,7 +19,9 @@ use bb_runtime::Instant;
 use bb_transport::Peer;
 
 use super::lock_table::{LockTable, Recovery, reply};
-use super::service::{FileService, session_ended, stale};
+use super::opens::session_ended;
+use super::records::stale;
+use super::service::FileService;
 
 /// The longest time for which a request waits for a lock to be released.
 const WAIT_MAX: Duration = Duration::from_secs(5);
@@ -91,9 +93,9 @@ impl FileService {
         self.check_locker(&capability, peer)?;
         check_ranges(&request.ranges)?;
         let (fid, session) = (capability.fid, capability.session);
-        if request.acquires && !self.record(partition, fid).ok_or_else(stale)?.was_locked {
+        if request.acquires && !self.records.record(partition, fid).ok_or_else(stale)?.was_locked {
             self.advisory.note_first_lock(partition.id(), fid, self.ctx.rt.now());
-            self.change(partition, fid, FileChange::SetLocked).await?;
+            self.records.change(partition, fid, FileChange::SetLocked).await?;
         }
         // A release also ends a lapsed lock.
         if self.opens.has_ended(session) && !request.ranges.is_empty() {

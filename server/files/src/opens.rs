@@ -10,9 +10,9 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use bb_context::expiry_queue::{ExpiryQueue, Retention};
-use bb_proto::{Fid, Rights, SessionId};
-use bb_runtime::Instant;
+use bb_proto::{Code, Failure, Fid, Rights, SessionId};
 use bb_runtime::sync::{Permit, Semaphore};
+use bb_runtime::{Instant, Rt};
 use futures_util::future::{FutureExt, LocalBoxFuture};
 
 use super::claims::writes_unclaimed;
@@ -21,6 +21,8 @@ use super::claims::writes_unclaimed;
 /// request can be in flight between servers or wait for a file lock.
 const ENDED_SESSION_RETENTION: Retention =
     Retention { time: Duration::from_secs(3_600), min: 0, max: usize::MAX };
+/// Most readers close their file long before their hold on writers ends.
+const HOLD_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// One open.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -223,6 +225,18 @@ impl Opens {
         }
         wrote.into_iter().collect()
     }
+
+    /// Waits until no open holds off writers. The caller has registered its open, so no new hold
+    /// begins. A hold keeps a file unchanged between a lookup that opens it and the open(2) that
+    /// follows. See decision 72.
+    pub(crate) async fn await_holds(&self, rt: &Rt, fid: Fid) {
+        let holds = |open: &Open| {
+            open.opener.is_some_and(|opener| rt.cached_now() < opener.holds_writers_until)
+        };
+        while self.any(fid, holds) {
+            rt.sleep(HOLD_POLL_INTERVAL).await;
+        }
+    }
 }
 
 /// Per-file locks, for operations whose order matters.
@@ -278,6 +292,11 @@ impl FileLocks {
         };
         async move { FileLock { _permit: semaphore.acquire(1).await, _semaphore: semaphore } }
     }
+}
+
+/// The error for an open whose session has ended. The client then opens a new session.
+pub(super) fn session_ended() -> Failure {
+    Failure::new(Code::NoSession, "the session has ended")
 }
 
 #[cfg(test)]

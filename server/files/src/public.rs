@@ -2,11 +2,17 @@
 
 use std::rc::Rc;
 
+use bb_partition::file::FileChange;
+use bb_partition::file::record::{FileRecord, HandleKey};
+use bb_partition::size_limit::SizeLimit;
 use bb_partition::{Partition, PartitionHost};
-use bb_proto::{Failure, Fid};
+use bb_proto::meta::{BfsHandle, ByteCounts, FileState};
+use bb_proto::{Failure, Fid, TruncateEpoch};
 use bb_transport::{Incoming, Response};
+use futures_util::future::LocalBoxFuture;
 
 use super::FileService;
+use super::opens::FileLock;
 
 impl FileService {
     /// Whether the file is known to be open for writing.
@@ -26,5 +32,88 @@ impl FileService {
         request: &Incoming,
     ) -> Result<Response, Failure> {
         self.successors.serve_rotation(host, request)
+    }
+
+    /// Acquires a file's lock, which excludes truncates and BFS stamp checks.
+    pub fn lock(&self, fid: Fid) -> impl Future<Output = FileLock> {
+        self.records.lock(fid)
+    }
+
+    /// Rebuilds the full BFS handle from a record's key.
+    pub fn bfs_handle(&self, key: &HandleKey) -> BfsHandle {
+        self.records.bfs_handle(key)
+    }
+
+    /// The state in a file's record.
+    pub fn state_of(&self, partition: &Partition, fid: Fid) -> FileState {
+        self.records.state_of(partition, fid)
+    }
+
+    /// Sums the bytes in each state over all regions.
+    pub fn count<'a>(
+        &'a self,
+        fid: Fid,
+        record: &'a FileRecord,
+    ) -> LocalBoxFuture<'a, Result<ByteCounts, Failure>> {
+        self.records.count(fid, record)
+    }
+
+    /// The buffered bytes of a file, if its holes matter and are cheap to find.
+    pub async fn counts(&self, partition: &Partition, fid: Fid) -> Option<ByteCounts> {
+        self.records.counts(partition, fid).await
+    }
+
+    /// Marks all data of a file as dirty or as clean, without a sync.
+    pub async fn mark_regions(
+        &self,
+        fid: Fid,
+        record: &FileRecord,
+        dirty: bool,
+    ) -> Result<(), Failure> {
+        self.records.mark_regions(fid, record, dirty).await
+    }
+
+    /// The maximum size of a file.
+    pub fn size_limit(&self, record: &FileRecord) -> SizeLimit {
+        self.records.size_limit(record)
+    }
+
+    /// The path of a file that has a record, if it is known.
+    pub fn current_path<'a>(
+        &'a self,
+        partition: &'a Partition,
+        fid: Fid,
+    ) -> LocalBoxFuture<'a, Option<Vec<u8>>> {
+        self.records.current_path(partition, fid)
+    }
+
+    /// Runs a server's correction of a size that a writer has not reported.
+    pub async fn resize<T>(
+        &self,
+        record: &FileRecord,
+        change: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        self.records.resize(record, change).await
+    }
+
+    /// Returns the change that raises the size to data that ends at `end` in `epoch`.
+    pub fn raise_to_data<'a>(
+        &'a self,
+        fid: Fid,
+        record: &'a FileRecord,
+        epoch: TruncateEpoch,
+        end: u64,
+    ) -> LocalBoxFuture<'a, Result<FileChange, Failure>> {
+        self.records.raise_to_data(fid, record, epoch, end)
+    }
+
+    /// Raises the file's size to the end of the data in its regions.
+    pub fn raise_to_regions<'a>(
+        &'a self,
+        partition: &'a Rc<Partition>,
+        fid: Fid,
+        record: &'a FileRecord,
+    ) -> LocalBoxFuture<'a, Result<(), Failure>> {
+        self.records.raise_to_regions(partition, fid, record)
     }
 }

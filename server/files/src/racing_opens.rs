@@ -84,7 +84,7 @@ impl FileService {
             ctx.rt.sleep(POLL_INTERVAL).await;
         }
         self.opens.remove(fid, handle.open_id);
-        if let Some(record) = self.record(partition, fid) {
+        if let Some(record) = self.records.record(partition, fid) {
             self.after_close(partition, fid, &record);
         }
         Err(to_failure(&BfsError::Errno(libc::ESTALE)))

@@ -16,13 +16,14 @@ use std::time::Duration;
 use bb_partition::Partition;
 use bb_partition::file::record::Retention;
 use bb_partition::file::{FileChange, FileRecord};
-use bb_proto::meta::{FileOwner, FileRetain, RegionMark};
-use bb_proto::{Failure, Fid, Kind, RegionIndex, Tick};
+use bb_proto::meta::{FileOwner, FileRetain};
+use bb_proto::{Failure, Fid, Tick};
 use bb_runtime::{Instant, boxed};
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{self, StreamExt};
 
-use super::service::{FileService, is_storable};
+use super::records::is_storable;
+use super::service::FileService;
 
 /// How long data stays recoverable, unless its space is needed.
 pub(super) const RETENTION_TIME: Duration = Duration::from_secs(600);
@@ -98,15 +99,15 @@ impl FileService {
         path: &'a [u8],
     ) -> LocalBoxFuture<'a, Result<(), Failure>> {
         boxed(|| async move {
-            let _lock = self.locks.lock(fid).await;
-            let Some(record) = self.record(partition, fid) else { return Ok(()) };
+            let _lock = self.records.lock(fid).await;
+            let Some(record) = self.records.record(partition, fid) else { return Ok(()) };
             let is_dropping = record.rare().dropping;
             let is_too_late = is_dropping && !self.is_drop_waiting(partition, fid);
             let is_retained = record.retention_at(self.ctx.shared.tick()).is_some();
             if is_too_late || is_retained || !may_retain(&record) {
                 return Ok(());
             }
-            let counts = self.count(fid, &record).await?;
+            let counts = self.records.count(fid, &record).await?;
             if counts.dirty + counts.pending == 0 {
                 return Ok(());
             }
@@ -125,7 +126,7 @@ impl FileService {
         fid: Fid,
         record: &FileRecord,
     ) -> Result<(), Failure> {
-        let counts = self.count(fid, record).await?;
+        let counts = self.records.count(fid, record).await?;
         let bytes = counts.dirty + counts.pending + counts.clean + counts.deletable;
         self.log_retention(partition, fid, bytes, record.owner, b"").await
     }
@@ -142,7 +143,7 @@ impl FileService {
         let path = if is_storable(path) { path } else { b"" };
         let retain =
             FileChange::Retain { retention: Retention { until, bytes }, owner, path: path.into() };
-        self.change(partition, fid, retain).await.map(drop)
+        self.records.change(partition, fid, retain).await.map(drop)
     }
 
     /// Ends a file's retention, and completes its drop if that is waiting.
@@ -156,12 +157,12 @@ impl FileService {
         fid: Fid,
     ) -> LocalBoxFuture<'a, Result<(), Failure>> {
         boxed(|| async move {
-            let _lock = self.locks.lock(fid).await;
-            let Some(record) = self.record(partition, fid) else { return Ok(()) };
+            let _lock = self.records.lock(fid).await;
+            let Some(record) = self.records.record(partition, fid) else { return Ok(()) };
             if record.rare().retention.is_none() {
                 return Ok(());
             }
-            self.change(partition, fid, FileChange::Release).await?;
+            self.records.change(partition, fid, FileChange::Release).await?;
             if !record.rare().dropping {
                 return Ok(());
             }
@@ -183,33 +184,19 @@ impl FileService {
         partition: &Rc<Partition>,
         fid: Fid,
     ) -> Result<(), Failure> {
-        let Some(record) = self.record(partition, fid) else { return Ok(()) };
+        let Some(record) = self.records.record(partition, fid) else { return Ok(()) };
         assert!(record.rare().dropping, "a drop is logged before it touches the regions");
         let tick = self.ctx.shared.tick();
         // A file that was still open may have been truncated or purged since its replacement.
         if let Some(retention) = record.retention_at(tick)
-            && self.count(fid, &record).await?.fragments > 0
+            && self.records.count(fid, &record).await?.fragments > 0
         {
-            self.mark_regions(fid, &record, false).await?;
+            self.records.mark_regions(fid, &record, false).await?;
             self.delay_drop(partition, fid, Duration::from_secs(retention.until.0 - tick.0));
         } else if !self.is_drop_waiting(partition, fid) {
             self.drop_regions(partition, fid, &record).await?;
         }
         Ok(())
-    }
-
-    /// Marks all data of a file as dirty or as clean, without a sync.
-    ///
-    /// # Errors
-    /// The error of a region.
-    pub async fn mark_regions(
-        &self,
-        fid: Fid,
-        record: &FileRecord,
-        dirty: bool,
-    ) -> Result<(), Failure> {
-        let mark = |region: RegionIndex| RegionMark { fid: fid.into(), region: region.0, dirty };
-        self.ctx.notify_regions(Kind::RegionMark, fid, record.regions(), mark).await
     }
 
     pub(super) fn delay_drop(
@@ -270,8 +257,9 @@ impl FileService {
         if self.is_space_needed() && is_current() {
             let _ = self.release(&partition, fid).await;
         }
-        let _lock = self.locks.lock(fid).await;
-        let is_dropping = self.record(&partition, fid).is_some_and(|file| file.rare().dropping);
+        let _lock = self.records.lock(fid).await;
+        let is_dropping =
+            self.records.record(&partition, fid).is_some_and(|file| file.rare().dropping);
         if is_current() && is_dropping && self.continue_drop(&partition, fid).await.is_err() {
             self.finish_later(&partition, fid);
         }

@@ -8,20 +8,19 @@ use std::time::Duration;
 
 use bb_bfs::set_id_bits;
 use bb_context::authorize::{check_capability, check_server, group_permission, signed};
-use bb_partition::file::record::{FileRecord, HandleKey, PATH_BYTES_MAX};
-use bb_partition::file::{FileChange, FileMutation, FileOutcome, FileRejection};
+use bb_partition::file::record::{FileRecord, HandleKey};
+use bb_partition::file::{FileChange, quarantine};
 use bb_partition::handlers::lookup::lookup_fragments;
-use bb_partition::handlers::single_flight::SingleFlight;
 use bb_partition::table::FileRecords;
-use bb_partition::{Mutation, Partition, PartitionHost};
+use bb_partition::{Partition, PartitionHost};
 use bb_proto::meta::{
-    Attributes, BfsHandle, BfsStamp, ByteCounts, ContentsState, Done, FileDrop, FileHandle,
-    FileOpen, FileRenamed, FileSize, FileStart, FileStat, FileState, FileTruncate, PFid,
-    RegionName, RegionSlices, SessionRenew, SetIdStep, WRITER_HOLD, decode, encode,
+    Attributes, BfsStamp, ContentsState, Done, FileDrop, FileHandle, FileOpen, FileRenamed,
+    FileSize, FileStart, FileStat, FileState, FileTruncate, PFid, SessionRenew, SetIdStep,
+    WRITER_HOLD, decode, encode,
 };
 use bb_proto::{
-    Capability, Code, Commit, Failure, Fid, Kind, PartitionId, RegionIndex, Rights, ServiceClass,
-    SessionId, Tick, TruncateEpoch,
+    Capability, Code, Commit, Failure, Fid, Kind, PartitionId, RegionIndex, Rights, SessionId,
+    Tick, TruncateEpoch,
 };
 use bb_runtime::boxed;
 use bb_runtime::sync::Semaphore;
@@ -34,11 +33,12 @@ use super::dir_sync::DirSync;
 use super::eviction::Evictions;
 use super::external_change::IfEmptied;
 use super::lock_requests::AdvisoryLocks;
-use super::opens::{FileLocks, Open, Opener, Opens};
+use super::opens::{FileLocks, Open, Opener, Opens, session_ended};
 use super::overwritten::Overwritten;
-use super::owners::is_new_owner;
-use super::quarantine::SIZE_MIN;
 use super::racing_opens::Removals;
+use super::records::owners::is_new_owner;
+use super::records::quarantine::SIZE_MIN;
+use super::records::{Records, is_storable, stale};
 use super::removal_turns::RemovalTurns;
 use super::retention::WaitingDrops;
 use super::stamp::stamp_of;
@@ -49,11 +49,9 @@ pub struct FileService {
     pub(super) ctx: FileContext,
     pub(super) opens: Rc<Opens>,
     pub(super) dir_sync: Rc<DirSync>,
-    pub(super) locks: FileLocks,
+    pub(super) records: Rc<Records>,
     /// Serializes the appends to the files that end in this shard's regions.
     pub(super) append_locks: FileLocks,
-    /// The registrations of regions that are being logged.
-    pub(super) registrations: SingleFlight,
     pub(super) advisory: AdvisoryLocks,
     pub(super) claims: RefCell<ClaimTable>,
     pub(super) evictions: Evictions,
@@ -79,29 +77,19 @@ const START_FRAGMENTS_BYTES_MAX: usize = 2 << 10;
 /// Maximum number of files that are finished in the background concurrently.
 const BACKGROUND_TASKS_MAX: u64 = 16;
 
-/// Fails if this node has not been the primary throughout `tenure`. The log refuses the changes of
-/// a former primary, but the BFS does not, so a handler checks this after it has waited for a lock.
-pub(super) fn check_tenure(partition: &Partition, tenure: Option<u64>) -> Result<(), Failure> {
-    let has_ended = tenure.is_none() || partition.tenure() != tenure;
-    if has_ended && !bb_mutants::Mutant::ActAsFormerPrimary.is_active() {
-        return Err(Failure::new(Code::Busy, "the partition is changing its primary"));
-    }
-    Ok(())
-}
-
 impl FileService {
     /// Creates the service with no known opens. `grace` is how long clients have to reclaim theirs.
     pub fn new(ctx: FileContext, grace: Duration) -> Rc<Self> {
         let opens = Rc::new(Opens::new(ctx.rt.now() + grace));
+        let records = Records::new(ctx.clone(), opens.clone());
         let overwritten = Overwritten::new(ctx.rt.clone(), opens.clone());
         let successors = Successors::new(ctx.rt.clone(), overwritten.clone());
         Rc::new(Self {
             ctx,
             opens,
             dir_sync: Rc::default(),
-            locks: FileLocks::default(),
+            records,
             append_locks: FileLocks::default(),
-            registrations: SingleFlight::default(),
             advisory: AdvisoryLocks::new(grace),
             claims: RefCell::default(),
             evictions: Evictions::default(),
@@ -129,11 +117,6 @@ impl FileService {
         self.opens.begin_grace(self.ctx.rt.now() + self.grace);
     }
 
-    /// Acquires a file's lock, which excludes truncates and BFS stamp checks.
-    pub async fn lock(&self, fid: Fid) -> super::opens::FileLock {
-        self.locks.lock(fid).await
-    }
-
     /// Handles a request addressed to `partition`.
     ///
     /// # Errors
@@ -157,7 +140,8 @@ impl FileService {
                         Box::pin(self.await_removal(&partition, &handle, began)).await?;
                     }
                     if let Some(contents) = &mut handle.contents {
-                        contents.kept_ctime_ns = self.kept_ctime(&partition, fid, status).await;
+                        contents.kept_ctime_ns =
+                            self.records.kept_ctime(&partition, fid, status).await;
                     }
                     encode(&handle)
                 }
@@ -171,8 +155,8 @@ impl FileService {
                     let message: FileStat = decode(body)?;
                     if peer.role == Role::Client {
                         // The client would take the size for the end of the file.
-                        self.check_quarantine(&partition, message.fid.into())?;
-                        self.check_not_fencing(&partition, message.fid.into())?;
+                        self.records.check_quarantine(&partition, message.fid.into())?;
+                        self.records.check_not_fencing(&partition, message.fid.into())?;
                     }
                     if let Some(turn) = message.turn {
                         check_server(peer)?;
@@ -192,12 +176,14 @@ impl FileService {
                     encode(&state)
                 }
                 Kind::FileCheck => encode(&self.check_and_count(&partition, &decode(body)?).await?),
-                Kind::FilePayer => encode(&Box::pin(self.payer(&partition, decode(body)?)).await?),
+                Kind::FilePayer => {
+                    encode(&Box::pin(self.records.payer(&partition, decode(body)?)).await?)
+                }
                 Kind::FileCacheable => {
                     encode(&self.cacheable(&partition, decode::<PFid>(body)?.into()))
                 }
                 Kind::FileTimes => {
-                    self.set_times(&partition, &decode(body)?).await?;
+                    self.records.set_times(&partition, &decode(body)?).await?;
                     encode(&Done {})
                 }
                 Kind::SetLocks => encode(&self.set_locks(&partition, peer, &decode(body)?).await?),
@@ -216,7 +202,7 @@ impl FileService {
                     encode(&Done {})
                 }
                 Kind::FileRegions => {
-                    encode(&self.register_regions(&partition, peer, decode(body)?).await?)
+                    encode(&self.records.register_regions(&partition, peer, decode(body)?).await?)
                 }
                 Kind::FileTruncate => {
                     let message: FileTruncate = decode(body)?;
@@ -277,59 +263,11 @@ impl FileService {
             }
             self.opens.remove(fid, open_id);
             self.claims.borrow_mut().end_writer(fid, open_id);
-            if let Some(record) = self.record(&partition, fid) {
+            if let Some(record) = self.records.record(&partition, fid) {
                 self.after_close(&partition, fid, &record);
             }
             Ok(Response::body(Commit::OPEN_ENDED.to_vec()))
         })
-    }
-
-    /// Logs a change of a file's record and applies it.
-    pub(super) async fn change(
-        &self,
-        partition: &Rc<Partition>,
-        fid: Fid,
-        change: FileChange,
-    ) -> Result<FileOutcome, Failure> {
-        self.change_within(partition, partition.tenure(), fid, change).await
-    }
-
-    /// Logs a change only if `tenure` is still current. Use it for state that was read from the
-    /// BFS. See [`Partition::submit_within`].
-    pub(super) async fn change_within(
-        &self,
-        partition: &Rc<Partition>,
-        tenure: Option<u64>,
-        fid: Fid,
-        change: FileChange,
-    ) -> Result<FileOutcome, Failure> {
-        let is_external = matches!(change, FileChange::Rebase { .. } | FileChange::SetEmptied);
-        let mutation = Mutation::File(FileMutation { fid, change });
-        let outcome = partition.submit_within(tenure, ServiceClass::Client, mutation).await;
-        if is_external {
-            self.recall_holders(fid);
-        }
-        match outcome?.file()? {
-            FileOutcome::Rejected(rejection) => Err(rejection_to_failure(rejection)),
-            outcome => Ok(outcome),
-        }
-    }
-
-    /// Logs a change without waiting for it to be durable. Use it only for changes that are redone
-    /// if lost.
-    pub(super) async fn change_no_wait(
-        &self,
-        partition: &Rc<Partition>,
-        fid: Fid,
-        change: FileChange,
-    ) -> Result<(), Failure> {
-        let mutation = Mutation::File(FileMutation { fid, change });
-        partition.submit_unawaited(ServiceClass::Client, mutation).await
-    }
-
-    /// A copy of a file's record, unless it is unidentified.
-    pub(super) fn record(&self, partition: &Partition, fid: Fid) -> Option<FileRecord> {
-        partition.file(fid).filter(|record| !record.is_unidentified())
     }
 
     /// Whether the file has a writer, or one may still reclaim its open.
@@ -343,16 +281,6 @@ impl FileService {
         size > bb_bfs::UNSTRIPED_BYTES_MAX || self.opens.has_writer(fid)
     }
 
-    /// Rebuilds the full BFS handle from a record's key.
-    pub fn bfs_handle(&self, key: &HandleKey) -> BfsHandle {
-        BfsHandle {
-            bfs: self.ctx.bfs.uuid().to_vec(),
-            handle_type: key.handle_type,
-            handle: key.handle.to_vec(),
-            birth_ns: key.birth_ns,
-        }
-    }
-
     /// Registers an open of a file, on the primary of the file's partition.
     pub async fn open(
         self: &Rc<Self>,
@@ -360,19 +288,19 @@ impl FileService {
         request: FileOpen,
     ) -> Result<FileHandle, Failure> {
         let fid = self.validate_open(&request)?;
-        if request.created_after == 0 && self.is_quarantined(partition, fid) {
-            Box::pin(self.await_creator(partition, fid, request.stamp)).await;
+        if request.created_after == 0 && self.records.is_quarantined(partition, fid) {
+            Box::pin(self.records.await_creator(partition, fid, request.stamp)).await;
         }
         let is_writer = opens_for_writing(&request);
-        let lock = self.locks.lock(fid).await;
+        let lock = self.records.lock(fid).await;
         self.prepare_record(partition, fid, &request).await?;
-        self.check_not_fencing(partition, fid)?;
-        let mut record = self.record(partition, fid).ok_or_else(stale)?;
+        self.records.check_not_fencing(partition, fid)?;
+        let mut record = self.records.record(partition, fid).ok_or_else(stale)?;
         let holds_writers = request.is_ahead && self.cacheable(partition, fid).is_cacheable;
         self.register_open(fid, &request, &record, holds_writers)?;
         drop(lock);
         if self.await_holders_at_open(partition, &request).await? {
-            record = self.record(partition, fid).ok_or_else(stale)?;
+            record = self.records.record(partition, fid).ok_or_else(stale)?;
         }
         if let Some(owner) = request.file_owner.filter(|_| is_writer) {
             self.successors.note_if_awaited(
@@ -385,10 +313,10 @@ impl FileService {
         let mut handle =
             FileHandle { claim_stamp, ..self.open_reply(partition, fid, request, &record) };
         if is_writer {
-            self.await_holds(fid).await;
+            self.opens.await_holds(&self.ctx.rt, fid).await;
         }
         if holds_writers && let Some(contents) = &mut handle.contents {
-            contents.held_unsynced_bytes = Some(self.count_unsynced(partition, fid).await);
+            contents.held_unsynced_bytes = Some(self.records.count_unsynced(partition, fid).await);
         }
         Ok(handle)
     }
@@ -425,7 +353,7 @@ impl FileService {
         request: &FileOpen,
     ) -> Result<(), Failure> {
         self.evictions.cancel(fid);
-        self.identify(partition, fid, &request.bfs_handle).await?;
+        self.records.identify(partition, fid, &request.bfs_handle).await?;
         let is_writer = opens_for_writing(request);
         let key = HandleKey {
             handle_type: request.bfs_handle.handle_type,
@@ -435,7 +363,7 @@ impl FileService {
         let is_deleted = request.is_new
             && self.removals.began(fid).is_some()
             && Box::pin(self.is_gone(&request.bfs_handle)).await;
-        let known = self.record(partition, fid);
+        let known = self.records.record(partition, fid);
         let stays = |record: &FileRecord| record.key == key && !record.rare().dropping;
         let mut is_set_id = request.is_set_id;
         if !known.as_ref().is_some_and(stays) || partition.has_pending_removal(fid) {
@@ -450,25 +378,25 @@ impl FileService {
             Box::pin(self.note_set_id(partition, fid)).await?;
         }
         if is_deleted {
-            self.change(partition, fid, FileChange::SetDeleted).await?;
+            self.records.change(partition, fid, FileChange::SetDeleted).await?;
         } else if let Some(known) = &known {
             let if_emptied = if is_writer { IfEmptied::Purge } else { IfEmptied::Keep };
             self.check_external_change(partition, fid, request.stamp, request.ctime_ns, if_emptied)
                 .await?;
             if is_new_owner(known, request.file_owner) {
-                Box::pin(self.refresh_owner(partition, fid)).await?;
+                Box::pin(self.records.refresh_owner(partition, fid)).await?;
             }
             // A reader's path only labels a record that has lost its own.
             let lacks_path = known.path.is_none() && known.mtime_ns != 0;
             if is_writer || lacks_path {
-                self.set_path(partition, fid, &request.path).await?;
+                self.records.set_path(partition, fid, &request.path).await?;
             }
         }
-        if self.is_quarantined(partition, fid) {
+        if self.records.is_quarantined(partition, fid) {
             Box::pin(self.admit(partition, request)).await?;
         }
         if is_writer && known.is_some() {
-            Box::pin(self.forget_synced(partition, fid)).await?;
+            Box::pin(self.records.forget_synced(partition, fid)).await?;
         }
         Ok(())
     }
@@ -513,7 +441,7 @@ impl FileService {
             owner: request.file_owner,
         };
         if replaced_epoch.is_some() {
-            return self.change(partition, fid, create).await.map(drop);
+            return self.records.change(partition, fid, create).await.map(drop);
         }
         if self.ctx.rt.now() < self.opens.grace_until() {
             self.evictions.note_created_in_grace(fid);
@@ -525,7 +453,7 @@ impl FileService {
         }
         // Do not wait for the log. Later changes to the file are logged after this one, and if the
         // record is lost, the client opens the file again.
-        self.change_no_wait(partition, fid, create).await
+        self.records.change_no_wait(partition, fid, create).await
     }
 
     /// Enters an open in the table. For a writer, it also starts to make the file's name durable.
@@ -562,7 +490,7 @@ impl FileService {
         request: FileOpen,
         record: &FileRecord,
     ) -> FileHandle {
-        let is_quarantined = self.is_quarantined(partition, fid);
+        let is_quarantined = self.records.is_quarantined(partition, fid);
         let session = SessionId(request.session);
         let rights = Rights(request.rights);
         let capability = Capability { session, fid, rights, signature: [0; 16] };
@@ -575,7 +503,7 @@ impl FileService {
             size: if is_quarantined { size.max(SIZE_MIN) } else { size },
             open_id: request.open_id,
             runs: record.whole_runs(),
-            size_max: Some(self.size_limit(record).bytes()),
+            size_max: Some(self.records.size_limit(record).bytes()),
             contents: request.with_contents.then(|| ContentsState {
                 is_quarantined,
                 kept_ctime_ns: None,
@@ -600,15 +528,6 @@ impl FileService {
         }
     }
 
-    /// Logs that a synced file gets a writer, who may never report its writes to other partitions.
-    /// The file has no other writer whose newer mtime this could replace.
-    async fn forget_synced(&self, partition: &Rc<Partition>, fid: Fid) -> Result<(), Failure> {
-        let synced = self.record(partition, fid).filter(FileRecord::is_synced);
-        let Some(FileRecord { mtime_ns, .. }) = synced else { return Ok(()) };
-        let change = FileChange::RaiseSize { epoch: TruncateEpoch(0), size: 0, mtime_ns };
-        self.change(partition, fid, change).await.map(drop)
-    }
-
     async fn note_rename(
         &self,
         partition: &Rc<Partition>,
@@ -617,30 +536,18 @@ impl FileService {
         let fid = Fid::from(message.fid);
         if message.has_replaced {
             self.overwritten.note_overwritten(partition, fid);
-        } else if let Some(owner) = self.record(partition, fid).and_then(|record| record.owner) {
+        } else if let Some(owner) =
+            self.records.record(partition, fid).and_then(|record| record.owner)
+        {
             self.successors.note_if_awaited(
                 partition,
                 fid,
                 OwnedPath { uid: owner.uid, path: &message.path },
             );
         }
-        self.set_path(partition, fid, &message.path).await?;
-        self.status_changed(partition, fid).await?;
-        Ok(self.state_of(partition, fid))
-    }
-
-    /// Records a file's name if it has a record and the name is new.
-    async fn set_path(
-        &self,
-        partition: &Rc<Partition>,
-        fid: Fid,
-        path: &[u8],
-    ) -> Result<(), Failure> {
-        let is_new = |record: FileRecord| record.path.as_deref() != Some(path);
-        if !is_storable(path) || !self.record(partition, fid).is_some_and(is_new) {
-            return Ok(());
-        }
-        self.change_no_wait(partition, fid, FileChange::SetPath { path: path.into() }).await
+        self.records.set_path(partition, fid, &message.path).await?;
+        self.records.status_changed(partition, fid).await?;
+        Ok(self.records.state_of(partition, fid))
     }
 
     /// Returns the fragment map and inline data of a small file, for the open reply. Region 0 is in
@@ -682,9 +589,9 @@ impl FileService {
         let wanted = if changes { Rights::WRITE } else { Rights(0) };
         check_capability(&self.ctx.shared, &capability, wanted, peer)?;
         if changes {
-            self.check_quarantine(partition, fid)?;
+            self.records.check_quarantine(partition, fid)?;
         }
-        let Some(record) = self.record(partition, fid) else {
+        let Some(record) = self.records.record(partition, fid) else {
             self.opens.remove(fid, request.open_id);
             self.end_holder_at_close(&capability, request.ends_holder);
             let nothing_left = close && !request.durable_name;
@@ -698,7 +605,7 @@ impl FileService {
             }
             self.note_writer(fid, capability.rights);
         }
-        self.size_limit(&record).check(request.size)?;
+        self.records.size_limit(&record).check(request.size)?;
         if request.size > record.size && request.epoch == record.epoch.0 || request.append > 0 {
             self.clear_set_id_for(partition, &capability, &record).await?;
         }
@@ -707,7 +614,7 @@ impl FileService {
         {
             let (epoch, size) = (TruncateEpoch(request.epoch), request.size);
             let raise = FileChange::RaiseSize { epoch, size, mtime_ns: request.mtime_ns };
-            self.change(partition, fid, raise).await?;
+            self.records.change(partition, fid, raise).await?;
         }
         if request.durable_name {
             // Size and mtime are already logged, even if this fails.
@@ -715,16 +622,16 @@ impl FileService {
         }
         let append_at = match request.append {
             0 => 0,
-            len => Box::pin(self.reserve(partition, fid, len)).await?,
+            len => Box::pin(self.records.reserve(partition, fid, len)).await?,
         };
-        self.check_not_fencing(partition, fid)?;
-        let record = self.record(partition, fid).ok_or_else(stale)?;
+        self.records.check_not_fencing(partition, fid)?;
+        let record = self.records.record(partition, fid).ok_or_else(stale)?;
         if close {
             self.opens.remove(fid, request.open_id);
             self.end_holder_at_close(&capability, request.ends_holder);
             self.after_close(partition, fid, &record);
         }
-        Ok(FileState { append_at, ..self.state(fid, &record) })
+        Ok(FileState { append_at, ..self.records.state(fid, &record) })
     }
 
     /// Cleans up after a close: drops an unlinked file, or evicts one without buffered data.
@@ -742,83 +649,29 @@ impl FileService {
         }
     }
 
-    /// Builds the `FileState` reply from a record.
-    pub(super) fn state(&self, fid: Fid, record: &FileRecord) -> FileState {
-        let state = FileState {
-            size: record.shown_size(),
-            epoch: record.epoch.0,
-            mtime_ns: record.shown_mtime_ns(),
-            append_at: 0,
-            known: true,
-            bytes: None,
-            pinned: record.rare().pinned,
-            conflict: record.rare().conflict,
-            region_log2: u32::from(record.region_log2),
-            runs: record.whole_runs(),
-            binding: Some(self.bfs_handle(&record.key)),
-            truncating: record.rare().truncating.is_some(),
-            open: self.opens.is_open(fid, self.ctx.rt.now()),
-            run_ends: record.run_ends(),
-            slices: Vec::new(),
-        };
-        self.restrict(fid, record, state)
-    }
-
     pub(super) async fn stat(
         &self,
         partition: &Partition,
         request: &FileStat,
     ) -> Result<FileState, Failure> {
         let fid = Fid::from(request.fid);
-        let Some(record) = self.record(partition, fid).filter(|r| !r.rare().dropping) else {
+        let Some(record) = self.records.record(partition, fid).filter(|r| !r.rare().dropping)
+        else {
             return Ok(FileState::default());
         };
-        let mut state = self.state(fid, &record);
+        let mut state = self.records.state(fid, &record);
         if let Some(after) = request.truncates_after {
             self.keep_for_region(partition, fid)?;
             let truncates = partition.state().files.truncate_state(fid, TruncateEpoch(after));
             state.size = truncates.map_or(u64::MAX, |truncates| truncates.size);
         }
         if request.counts {
-            state.bytes = Some(self.count(fid, &record).await?);
+            state.bytes = Some(self.records.count(fid, &record).await?);
             if self.ctx.shared.map().has_named_slices() {
-                state.slices = self.slices(fid, &record).await?;
+                state.slices = self.records.slices(fid, &record).await?;
             }
         }
         Ok(state)
-    }
-
-    async fn slices(&self, fid: Fid, record: &FileRecord) -> Result<Vec<String>, Failure> {
-        let mut slices = BTreeSet::new();
-        let name = |region: RegionIndex| RegionName { fid: fid.into(), region: region.0 };
-        let add = |one: RegionSlices| slices.extend(one.slices);
-        self.ctx.call_regions(Kind::RegionSlices, fid, record.regions(), name, add).await?;
-        Ok(slices.into_iter().collect())
-    }
-
-    /// Sums the bytes in each state over all regions.
-    #[inline(never)]
-    pub fn count<'a>(
-        &'a self,
-        fid: Fid,
-        record: &'a FileRecord,
-    ) -> LocalBoxFuture<'a, Result<ByteCounts, Failure>> {
-        boxed(|| async move {
-            let mut total = ByteCounts::default();
-            let name = |region: RegionIndex| RegionName { fid: fid.into(), region: region.0 };
-            let add = |one: ByteCounts| {
-                total.dirty += one.dirty;
-                total.pending += one.pending;
-                total.clean += one.clean;
-                total.deletable += one.deletable;
-                total.end = total.end.max(one.end);
-                total.fragments += one.fragments;
-                total.groups += one.groups;
-                total.unknown += one.unknown;
-            };
-            self.ctx.call_regions(Kind::RegionStat, fid, record.regions(), name, add).await?;
-            Ok(total)
-        })
     }
 
     /// Ends a session's opens in all partitions that this node serves.
@@ -862,10 +715,10 @@ impl FileService {
         for (fid, wrote) in ended {
             let Some(partition) = at(fid) else { continue };
             if wrote {
-                self.recover_size(partition, fid).await;
+                self.records.recover_size(partition, fid).await;
                 self.recall_readers(fid);
             }
-            if let Some(record) = self.record(partition, fid) {
+            if let Some(record) = self.records.record(partition, fid) {
                 self.after_close(partition, fid, &record);
             }
         }
@@ -873,40 +726,29 @@ impl FileService {
         let now = self.ctx.rt.now();
         self.advisory.table.borrow_mut().end_session(session, now, |fid| at(fid).is_some());
     }
+
+    /// Decides the open of a quarantined file that has a record. The caller holds the file lock.
+    pub(super) async fn admit(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        request: &FileOpen,
+    ) -> Result<(), Failure> {
+        let fid = Fid::from(request.fid);
+        assert!(self.records.is_locked(fid), "the open of a quarantined file needs the file lock");
+        let record = self.records.record(partition, fid).ok_or_else(stale)?;
+        // A request from before the loss proves nothing: the file may have been written since.
+        let born = self.ctx.shared.map().partition(partition.id()).map(|entry| entry.born);
+        if born == Some(request.created_after) && record.size == 0 {
+            return self.reset_size(partition, partition.tenure(), fid, 0).await;
+        }
+        if request.admits_quarantined {
+            return Ok(());
+        }
+        self.evict_if_unused(partition, fid, &record);
+        Err(quarantine::refusal())
+    }
 }
 
 fn opens_for_writing(request: &FileOpen) -> bool {
     Rights(request.rights).allows(Rights::WRITE)
-}
-
-pub(super) fn is_storable(path: &[u8]) -> bool {
-    (1..=PATH_BYTES_MAX).contains(&path.len())
-}
-
-/// The error for a file that has no record.
-pub(super) fn stale() -> Failure {
-    Failure::new(Code::StaleFile, "the server has no record of the file; open it again")
-}
-
-/// The error for an open whose session has ended. The client then opens a new session.
-pub(super) fn session_ended() -> Failure {
-    Failure::new(Code::NoSession, "the session has ended")
-}
-
-fn rejection_to_failure(rejection: FileRejection) -> Failure {
-    match rejection {
-        FileRejection::Unknown | FileRejection::OtherFile => stale(),
-        FileRejection::Dropping => Failure::new(Code::StaleFile, "the file was deleted"),
-        FileRejection::Truncating => {
-            Failure::new(Code::Busy, "a truncate of the file is in progress")
-        }
-        FileRejection::Syncing => Failure::new(Code::Busy, "a sync of the file is in progress"),
-        FileRejection::TooLarge => {
-            Failure::errno(libc::EFBIG, "the maximum file size would be exceeded")
-        }
-        FileRejection::QueueFull => {
-            Failure::new(Code::Busy, "too many operations on the file are queued")
-        }
-        FileRejection::Needed => Failure::new(Code::Busy, "the file record is still in use"),
-    }
 }

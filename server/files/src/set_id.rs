@@ -15,7 +15,8 @@ use bb_proto::meta::SetIdStep;
 use bb_proto::{Capability, Code, Failure, Fid, Rights, SessionId};
 
 use super::context::to_failure;
-use super::service::{FileService, check_tenure};
+use super::records::check_tenure;
+use super::service::FileService;
 
 impl FileService {
     /// Runs the step that another server requests.
@@ -32,7 +33,7 @@ impl FileService {
             SetIdStep::BeforeChmod => self.collect_writes(fid, SessionId(0)).await,
             SetIdStep::AfterChmod => {
                 let tenure = partition.tenure();
-                let _lock = self.locks.lock(fid).await;
+                let _lock = self.records.lock(fid).await;
                 check_tenure(partition, tenure)?;
                 // An open in flight may have seen the old mode. It must look again.
                 self.evictions.note_drop(fid, self.ctx.shared.tick());
@@ -48,7 +49,7 @@ impl FileService {
         partition: &Rc<Partition>,
         fid: Fid,
     ) -> Result<(), Failure> {
-        if self.record(partition, fid).is_none_or(|record| record.may_be_set_id()) {
+        if self.records.record(partition, fid).is_none_or(|record| record.may_be_set_id()) {
             return Ok(());
         }
         self.begin_epoch(partition, partition.tenure(), fid).await
@@ -68,11 +69,12 @@ impl FileService {
     }
 
     async fn clear_set_id(&self, partition: &Partition, fid: Fid) -> Result<(), Failure> {
-        let Some(record) = self.live_record(partition, fid).filter(FileRecord::may_be_set_id)
+        let Some(record) =
+            self.records.live_record(partition, fid).filter(FileRecord::may_be_set_id)
         else {
             return Ok(());
         };
-        let bfs_handle = self.bfs_handle(&record.key);
+        let bfs_handle = self.records.bfs_handle(&record.key);
         match self.ctx.retry_if_stale(|| self.ctx.bfs.clear_set_id(&bfs_handle)).await {
             Ok(_) => Ok(()),
             Err(BfsError::Errno(libc::ESTALE)) if record.rare().deleted => Ok(()),

@@ -5,7 +5,6 @@ use std::rc::Rc;
 
 use bb_partition::Partition;
 use bb_partition::file::FileRecord;
-use bb_proto::meta::{ByteCounts, FileState};
 use bb_proto::{Failure, Fid, SessionId};
 use bb_runtime::boxed;
 use futures_util::future::LocalBoxFuture;
@@ -13,22 +12,10 @@ use futures_util::future::LocalBoxFuture;
 use super::service::FileService;
 
 impl FileService {
-    /// The state in a file's record. Without a record, it is not known.
-    pub fn state_of(&self, partition: &Partition, fid: Fid) -> FileState {
-        let record = self.live_record(partition, fid);
-        record.map_or_else(FileState::default, |record| self.state(fid, &record))
-    }
-
-    /// The buffered bytes of a file, if its holes matter and are cheap to find.
-    pub async fn counts(&self, partition: &Partition, fid: Fid) -> Option<ByteCounts> {
-        let record =
-            self.live_record(partition, fid).filter(|it| self.is_worth_counting(fid, it))?;
-        self.count(fid, &record).await.ok()
-    }
-
     /// Whether a client has the file open, or may still reclaim an open of it.
     pub fn is_in_use(&self, partition: &Partition, fid: Fid) -> bool {
-        self.opens.is_open(fid, self.ctx.rt.now()) && self.live_record(partition, fid).is_some()
+        self.opens.is_open(fid, self.ctx.rt.now())
+            && self.records.live_record(partition, fid).is_some()
     }
 
     /// True if this shard has been told of the end of `session`.
@@ -40,7 +27,7 @@ impl FileService {
     pub fn close(self: &Rc<Self>, partition: &Rc<Partition>, fid: Fid, open_id: u64) {
         self.opens.remove(fid, open_id);
         self.claims.borrow_mut().end_writer(fid, open_id);
-        if let Some(record) = self.record(partition, fid) {
+        if let Some(record) = self.records.record(partition, fid) {
             self.after_close(partition, fid, &record);
         }
     }
@@ -52,11 +39,11 @@ impl FileService {
 
     /// Whether a file has a writer, or changes that its backing file lacks.
     pub async fn has_changes(&self, partition: &Partition, fid: Fid) -> Result<bool, Failure> {
-        let Some(record) = self.live_record(partition, fid) else { return Ok(false) };
+        let Some(record) = self.records.live_record(partition, fid) else { return Ok(false) };
         if self.opens.has_writer(fid) || record.size != record.stamp.size {
             return Ok(true);
         }
-        let counts = self.count(fid, &record).await?;
+        let counts = self.records.count(fid, &record).await?;
         Ok(counts.dirty + counts.pending > 0)
     }
 
@@ -79,11 +66,11 @@ impl FileService {
         interrupt: LocalBoxFuture<'a, Result<(), Failure>>,
     ) -> LocalBoxFuture<'a, Result<(), Failure>> {
         boxed(|| async move {
-            let _lock = self.locks.lock(fid).await;
+            let _lock = self.records.lock(fid).await;
             let is_changing = |record: FileRecord| {
                 record.rare().sync.is_some() || record.rare().truncating.is_some()
             };
-            if self.record(partition, fid).is_some_and(is_changing) {
+            if self.records.record(partition, fid).is_some_and(is_changing) {
                 interrupt.await?;
             }
             self.drop_file(partition, fid, true).await

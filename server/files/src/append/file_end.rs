@@ -13,8 +13,8 @@ use bb_partition::region::mutation::{LostAction, Range, RegionId, RegionMutation
 use bb_partition::size_limit::SizeLimit;
 use bb_partition::{Mutation, Outcome, Partition};
 use bb_proto::meta::{
-    AppendOutcome, AppendReply, ByteCounts, CancelCommit, CancelCommitReply, FileStat, FileState,
-    RegionName,
+    AppendOutcome, AppendReply, ByteCounts, CancelCommit, CancelCommitReply, FileSize, FileStat,
+    FileState, RegionName,
 };
 use bb_proto::{
     Capability, Code, Failure, Fid, Kind, PartitionId, PgId, RegionIndex, Rights, ServiceClass,
@@ -22,7 +22,8 @@ use bb_proto::{
 };
 
 use crate::FileContext;
-use crate::service::{FileService, stale};
+use crate::records::stale;
+use crate::service::FileService;
 
 fn truncate_in_progress() -> Failure {
     Failure::new(Code::Busy, "a truncate of the file is in progress")
@@ -129,6 +130,18 @@ impl<'a> FileEnd<'a> {
 
     pub async fn submit(&self, mutation: Mutation) -> Result<Outcome, Failure> {
         self.partition.submit_within(self.tenure, ServiceClass::Client, mutation).await
+    }
+
+    /// Raises the size by up to `len` bytes beyond the end.
+    pub async fn reserve(&self, len: u64) -> Result<AppendOutcome, Failure> {
+        let size = self.end.saturating_add(len).min(self.limit().bytes());
+        if size <= self.end || !self.is_here() {
+            return Ok(AppendOutcome::Declined);
+        }
+        let capability = (&self.capability(SessionId(0))).into();
+        let raise = FileSize { capability, epoch: self.file.epoch, size, ..FileSize::default() };
+        let file: FileState = self.ctx.call_file(Kind::FileSize, self.id.fid, &raise).await?;
+        Ok(if file.epoch == raise.epoch { AppendOutcome::Done } else { AppendOutcome::Declined })
     }
 
     /// True if the file's latest truncate is a fence, which removes nothing.

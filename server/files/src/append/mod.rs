@@ -5,11 +5,9 @@
 //! |---|---|
 //! | `file_end` | finding the end of the whole appends; deciding an append that spans two regions |
 //! | `place` | committing an append exactly once |
-//! | `size` | raising the size to committed data; reservations |
 
 mod file_end;
 mod place;
-mod size;
 
 use std::time::Duration;
 

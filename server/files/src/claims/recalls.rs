@@ -13,7 +13,8 @@ use super::HolderId;
 use super::file::{Effects, FileClaims, Need};
 use super::holder::Holder;
 use super::requests::writes_unclaimed;
-use crate::service::{FileService, check_tenure};
+use crate::records::check_tenure;
+use crate::service::FileService;
 
 /// The longest wait for holders within one request. Its sender then repeats it.
 const WAIT_MAX: Duration = Duration::from_secs(5);
@@ -116,7 +117,7 @@ impl FileService {
         } else {
             Box::pin(self.collect_writes(fid, SessionId(open.session))).await;
         }
-        self.check_not_fencing(partition, fid).map(|()| true)
+        self.records.check_not_fencing(partition, fid).map(|()| true)
     }
 
     /// Waits until the claims that are older than `ticket` have ended.
@@ -256,9 +257,9 @@ impl FileService {
     /// have its claims confirmed before it commits in that epoch.
     async fn fence(self: &Rc<Self>, partition: &Rc<Partition>, fid: Fid) -> Result<(), Failure> {
         let tenure = partition.tenure();
-        let _lock = self.locks.lock(fid).await;
+        let _lock = self.records.lock(fid).await;
         check_tenure(partition, tenure)?;
-        self.finish_truncate(partition, fid).await?;
+        self.records.finish_truncate(partition, fid).await?;
         let began_at = self.ctx.rt.now();
         self.begin_epoch(partition, tenure, fid).await?;
         check_tenure(partition, tenure)?;
@@ -268,15 +269,6 @@ impl FileService {
             // The fence may have raised the size.
             file.recall_shared();
         });
-        Ok(())
-    }
-
-    /// Refuses to report a size while a fence may still raise it. A client that learns of a new
-    /// epoch leaves the size of its committed data to the server.
-    pub(crate) fn check_not_fencing(&self, partition: &Partition, fid: Fid) -> Result<(), Failure> {
-        if partition.state().files.get(fid).is_some_and(|record| record.is_fencing()) {
-            return Err(Failure::new(Code::Busy, "a silent writer of the file is being fenced"));
-        }
         Ok(())
     }
 

@@ -10,7 +10,8 @@ use bb_proto::meta::{ClaimRequest, Reclaim};
 use bb_proto::{Failure, Fid, TruncateEpoch};
 
 use super::HolderId;
-use crate::service::{FileService, stale};
+use crate::records::stale;
+use crate::service::FileService;
 
 impl FileService {
     /// Starts to await the holders of a newly served partition, whose files `is_here` selects.
@@ -32,7 +33,7 @@ impl FileService {
         request: &ClaimRequest,
     ) -> Result<bool, Failure> {
         let Some(reclaim) = &request.reclaim else { return Ok(false) };
-        let record = self.live_record(partition, fid).ok_or_else(stale)?;
+        let record = self.records.live_record(partition, fid).ok_or_else(stale)?;
         let id = HolderId(request.holder);
         let table = self.claims.borrow();
         if table.was_broken(fid, id) {

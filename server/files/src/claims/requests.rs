@@ -18,7 +18,8 @@ use bb_transport::Peer;
 use super::HolderId;
 use super::file::{Conditions, FileClaims};
 use crate::opens::Open;
-use crate::service::{FileService, stale};
+use crate::records::stale;
+use crate::service::FileService;
 
 /// True for a writer that has chosen close-to-open consistency, or otherwise opens without claims.
 pub(crate) const fn writes_unclaimed(rights: Rights) -> bool {
@@ -113,7 +114,7 @@ impl FileService {
         if !is_free
             || !self.may_grant(partition, fid, record)
             || self.opens.has_unclaimed_writer(fid)
-            || self.is_quarantined(partition, fid)
+            || self.records.is_quarantined(partition, fid)
         {
             return 0;
         }
@@ -170,7 +171,7 @@ impl FileService {
             self.claims.borrow_mut().enter_unknown_holders(partition.id(), fid);
         }
         self.claims.borrow_mut().change(fid, |file| file.release(id, &request.releases));
-        let record = self.record(partition, fid).filter(|record| !record.rare().dropping);
+        let record = self.records.record(partition, fid).filter(|record| !record.rare().dropping);
         let record = record.ok_or_else(stale)?;
         let conditions = Conditions {
             now: self.ctx.rt.now(),
@@ -181,7 +182,8 @@ impl FileService {
         };
         let size = ClaimedSize { epoch: record.epoch.0, size: record.size };
         // The holder would take the size of a quarantined file for the end of its data.
-        let has_size = record.rare().truncating.is_none() && !self.is_quarantined(partition, fid);
+        let has_size =
+            record.rare().truncating.is_none() && !self.records.is_quarantined(partition, fid);
         let mut reply = ClaimReply {
             epoch: record.epoch.0,
             size: has_size.then_some(size),
@@ -277,7 +279,7 @@ impl FileService {
             // The reply renews the claims, with or without news.
             let _ = self.ctx.rt.timeout(wait, news).await;
         }
-        let epoch = self.record(partition, fid).map_or(0, |record| record.epoch.0);
+        let epoch = self.records.record(partition, fid).map_or(0, |record| record.epoch.0);
         let reply = self.claims.borrow_mut().change(fid, |file| {
             let holder = file.holders.get_mut(&id).filter(|known| known.stamp == request.stamp)?;
             holder.has_news = false;

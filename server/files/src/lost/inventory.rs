@@ -188,7 +188,7 @@ impl LostService {
         let is_unsynced = first.is_some_and(Region::has_unsynced)
             || record.size != record.stamp.size
             || has_other_regions && (record.may_have_unsynced_data() || self.files.has_writer(fid));
-        let handle = || BfsHandle { bfs: Vec::new(), ..self.files.bfs_handle(&record.key) };
+        let handle = || BfsHandle { bfs: Vec::new(), ..self.files.records.bfs_handle(&record.key) };
         is_unsynced.then(|| UnsyncedFile {
             fid: fid.into(),
             path: path.to_vec(),
@@ -276,8 +276,8 @@ impl LostService {
             let Some(handle) = file.handle.clone() else { return };
             let fid = Fid::from(file.fid);
             let handle = BfsHandle { bfs: self.ctx.bfs.uuid().to_vec(), ..handle };
-            let _lock = self.files.locks.lock(fid).await;
-            if let Err(failure) = self.files.identify(partition, fid, &handle).await {
+            let _lock = self.files.records.lock(fid).await;
+            if let Err(failure) = self.files.records.identify(partition, fid, &handle).await {
                 tracing::debug!(%fid, %failure, "cannot identify a file of an inventory");
             }
         };

@@ -189,7 +189,7 @@ impl LostService {
         let record = partition.file(fid)?;
         // In a write-back tree, the record has only a label with the inode number.
         if record.key.tree().is_some() {
-            let found = self.ctx.bfs.path_of(&self.files.bfs_handle(&record.key));
+            let found = self.ctx.bfs.path_of(&self.files.records.bfs_handle(&record.key));
             if let Ok(Ok(Some(path))) = self.ctx.rt.timeout(PATH_TIMEOUT, found).await {
                 return Some(path);
             }

@@ -70,7 +70,7 @@ impl LostService {
     /// The stamp of a file that has changed on the backing file system, or was removed there.
     async fn later_stamp(&self, partition: &Partition, fid: Fid) -> Option<(Fid, BfsStamp)> {
         let record = partition.file(fid)?;
-        let handle = self.files.bfs_handle(&record.key);
+        let handle = self.files.records.bfs_handle(&record.key);
         match self.ctx.retry_if_stale(|| self.ctx.bfs.stat(&handle)).await {
             Ok(found) => (stamp_of(&found) != record.stamp).then(|| (fid, stamp_of(&found))),
             Err(BfsError::Errno(libc::ESTALE)) => Some((fid, BfsStamp::default())),

@@ -14,7 +14,7 @@ use futures_util::stream::{self, StreamExt};
 use super::findings::{Finding, Tenure};
 use super::{CHECKS_IN_FLIGHT, StrandedService};
 use crate::context::to_failure;
-use crate::owners::is_new_owner;
+use crate::records::owners::is_new_owner;
 use crate::stamp::stamp_of;
 
 /// A file counts as unreachable after two failed checks that are this far apart. One `ESTALE` can
@@ -156,7 +156,7 @@ impl StrandedService {
         let found = match whole {
             Ok(()) => {
                 let _permit = self.bfs_permits.acquire(1).await;
-                let found = self.ctx.bfs.stat(&self.files.bfs_handle(&record.key)).await;
+                let found = self.ctx.bfs.stat(&self.files.records.bfs_handle(&record.key)).await;
                 confirmed(&*self.ctx.bfs, found).await
             }
             Err(error @ BfsError::Errno(_)) => return Err(to_failure(error)),
@@ -172,13 +172,13 @@ impl StrandedService {
     /// Follows a direct chown or chmod, and recognizes an emptied file. `record` predates the stat.
     fn note_present(&self, file: &Candidate, record: &FileRecord, found: &Attributes) -> Presence {
         if is_new_owner(record, Some(FileOwner::from(found))) {
-            let files = self.files.clone();
+            let records = self.files.records.clone();
             let partition = file.partition.clone();
             let fid = file.fid;
             // The caller may hold the lock. After a failure, the next pass tries again.
             self.ctx.rt.spawn(async move {
-                let _lock = files.lock(fid).await;
-                let _ = files.refresh_owner(&partition, fid).await;
+                let _lock = records.lock(fid).await;
+                let _ = records.refresh_owner(&partition, fid).await;
             });
         }
         match self.files.may_keep_emptied(file.fid, record, stamp_of(found)) {
@@ -193,7 +193,7 @@ impl StrandedService {
         let is_unchanged =
             |record: &FileRecord| record.stamp == stamp && !has_unsynced_attributes(record);
         let Some(record) = file.record().filter(is_unchanged) else { return Verdict::Reachable };
-        let bytes = match self.files.count(file.fid, &record).await {
+        let bytes = match self.files.records.count(file.fid, &record).await {
             Ok(bytes) => bytes,
             Err(failure) => {
                 return Verdict::Unknown(Failure::errno(libc::EIO, failure.to_string()));
@@ -231,7 +231,7 @@ impl StrandedService {
         if duration < CONFIRM_DELAY {
             return None;
         }
-        let bytes = match self.files.count(file.fid, &record).await {
+        let bytes = match self.files.records.count(file.fid, &record).await {
             Ok(bytes) => bytes,
             // Not `Busy`: the regions have been retried already.
             Err(failure) => {
@@ -259,7 +259,7 @@ impl StrandedService {
         let known = self.findings.borrow().get(file.tenure, file.fid);
         if known.is_some_and(|finding| finding.stranded_bytes.is_some()) {
             if let Some(record) = file.record()
-                && let Ok(bytes) = self.files.count(file.fid, &record).await
+                && let Ok(bytes) = self.files.records.count(file.fid, &record).await
             {
                 return Verdict::Stranded(bytes);
             }

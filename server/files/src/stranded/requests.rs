@@ -200,7 +200,7 @@ impl StrandedService {
             rare if rare.conflict => Cause::Deleted,
             _ => Cause::Replaced,
         };
-        Some(match self.files.count(file.fid, &record).await {
+        Some(match self.files.records.count(file.fid, &record).await {
             Ok(bytes) => Ok(Recoverable { cause, bytes, seconds_left }),
             // Not `Busy`: the regions have been retried already.
             Err(failure) => Err(Failure::errno(libc::EIO, failure.to_string())),
@@ -255,7 +255,7 @@ impl StrandedService {
             return self.purge_emptied(&file).await;
         }
         // The lock keeps the file from being opened between the last check and the drop.
-        let _lock = self.files.lock(fid).await;
+        let _lock = self.files.records.lock(fid).await;
         let record = file.record().ok_or_else(unknown_file)?;
         if self.files.opens.is_known(fid) {
             let why = "a client has the file open and may still write to it";
@@ -268,7 +268,7 @@ impl StrandedService {
             return Err(reachable());
         }
         let tenure = Some(file.tenure.1);
-        self.files.change_within(partition, tenure, fid, FileChange::DropBegin).await?;
+        self.files.records.change_within(partition, tenure, fid, FileChange::DropBegin).await?;
         self.findings.borrow_mut().remove(file.tenure, fid);
         let (path, bytes) =
             (path_of(&record).escape_ascii(), data.bytes.dirty + data.bytes.pending);
@@ -289,9 +289,9 @@ impl StrandedService {
         }
         let name = |region: RegionIndex| RegionName { fid: fid.into(), region: region.0 };
         self.ctx.notify_regions(Kind::RegionDrop, fid, record.regions(), name).await?;
-        self.files.change(partition, fid, FileChange::DropEnd).await?;
+        self.files.records.change(partition, fid, FileChange::DropEnd).await?;
         if !record.is_unidentified() {
-            self.files.forget(fid, &self.files.bfs_handle(&record.key)).await;
+            self.files.forget(fid, &self.files.records.bfs_handle(&record.key)).await;
         }
         Ok(())
     }

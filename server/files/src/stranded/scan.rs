@@ -263,7 +263,7 @@ impl StrandedService {
 
     /// Purges the former contents of an emptied file.
     pub(super) async fn purge_emptied(&self, file: &Candidate) -> Result<(), Failure> {
-        let _lock = self.files.lock(file.fid).await;
+        let _lock = self.files.records.lock(file.fid).await;
         let empty = BfsStamp::default();
         self.files
             .check_external_change(&file.partition, file.fid, empty, 0, IfEmptied::Purge)
@@ -291,12 +291,12 @@ impl StrandedService {
         if !file.record().is_some_and(|record| is_due(&record)) || self.check_bfs().await.is_err() {
             return Ok(());
         }
-        let _lock = self.files.lock(file.fid).await;
+        let _lock = self.files.records.lock(file.fid).await;
         let Some(record) = file.record().filter(is_due) else { return Ok(()) };
-        self.files.purge(&record, file.fid).await?;
+        self.files.records.purge(&record, file.fid).await?;
         if record.rare().pinned {
             let (tenure, unpin) = (Some(file.tenure.1), FileChange::SetPinned { pinned: false });
-            self.files.change_within(&file.partition, tenure, file.fid, unpin).await?;
+            self.files.records.change_within(&file.partition, tenure, file.fid, unpin).await?;
         }
         Ok(())
     }

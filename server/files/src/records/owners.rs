@@ -9,13 +9,13 @@ use bb_partition::file::{FileChange, FileRecord};
 use bb_proto::meta::FileOwner;
 use bb_proto::{Code, Failure, Fid};
 
-use super::context::to_failure;
-use super::service::FileService;
+use super::Records;
+use crate::context::to_failure;
 
-impl FileService {
+impl Records {
     /// Reads the owner from the BFS and records it. The owner in a request cannot be used, because it
     /// may predate a chown. The caller holds the file lock.
-    pub(super) async fn refresh_owner(
+    pub(crate) async fn refresh_owner(
         &self,
         partition: &Rc<Partition>,
         fid: Fid,
@@ -41,6 +41,6 @@ impl FileService {
 
 /// Whether a request has seen another owner than the record has. A file of a write-back tree has
 /// its owner in its inode.
-pub(super) fn is_new_owner(record: &FileRecord, seen: Option<FileOwner>) -> bool {
+pub(crate) fn is_new_owner(record: &FileRecord, seen: Option<FileOwner>) -> bool {
     seen != record.owner && seen.is_some() && record.key.tree().is_none()
 }

@@ -13,18 +13,18 @@ use bb_partition::file::{FileChange, FileRecord};
 use bb_proto::meta::{BfsHandle, BfsStamp};
 use bb_proto::{Failure, Fid};
 
-use super::context::{fid_of, to_failure};
-use super::service::FileService;
-use super::stamp::stamp_of;
+use super::Records;
+use crate::context::{fid_of, to_failure};
+use crate::stamp::stamp_of;
 
 /// Whether a file has an unidentified record.
-pub(super) fn is_unidentified(partition: &Partition, fid: Fid) -> bool {
+pub(crate) fn is_unidentified(partition: &Partition, fid: Fid) -> bool {
     partition.state().files.get(fid).is_some_and(FileRecord::is_unidentified)
 }
 
-impl FileService {
+impl Records {
     /// Gives an unidentified record its handle. The caller holds the file lock.
-    pub(super) async fn identify(
+    pub(crate) async fn identify(
         &self,
         partition: &Rc<Partition>,
         fid: Fid,

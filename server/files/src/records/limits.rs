@@ -5,9 +5,9 @@ use bb_partition::file::record::FileRecord;
 use bb_partition::size_limit::SizeLimit;
 use bb_proto::{Capability, Failure, Rights};
 
-use super::service::FileService;
+use super::Records;
 
-impl FileService {
+impl Records {
     /// The maximum size of a file.
     pub fn size_limit(&self, record: &FileRecord) -> SizeLimit {
         SizeLimit::new(self.ctx.bfs.properties().file_size_max, u32::from(record.region_log2))
@@ -15,7 +15,7 @@ impl FileService {
 
     /// Checks a truncate before its intent is logged. After that, the regions drop their data even
     /// if the backing file system refuses.
-    pub(super) async fn check_truncate(
+    pub(crate) async fn check_truncate(
         &self,
         capability: &Capability,
         record: &FileRecord,

@@ -6,18 +6,17 @@ use std::rc::Rc;
 
 use bb_partition::Partition;
 use bb_partition::file::{FileChange, FileRecord};
-use bb_proto::meta::{AppendOutcome, AppendReply, FileSize, FileState, RegionEnd};
-use bb_proto::{Code, Failure, Fid, Kind, RegionIndex, SessionId, TruncateEpoch};
+use bb_proto::meta::{AppendOutcome, AppendReply, RegionEnd};
+use bb_proto::{Code, Failure, Fid, Kind, RegionIndex, TruncateEpoch};
 use bb_runtime::boxed;
 use futures_util::future::LocalBoxFuture;
 
-use super::file_end::FileEnd;
-use crate::service::{FileService, stale};
+use super::{Records, stale};
 
 /// Maximum attempts of a reservation while the end of the file moves to other regions.
 const RESERVE_ATTEMPTS: u32 = 4;
 
-impl FileService {
+impl Records {
     /// Returns the change that raises the size to data that ends at `end` in `epoch`. It never
     /// exposes a part of an append.
     #[inline(never)]
@@ -68,22 +67,17 @@ impl FileService {
         let request = RegionEnd { fid: fid.into(), offset, reserve };
         self.ctx.call(Kind::RegionEnd, self.ctx.partition_of(fid, region), &request).await
     }
+
+    /// Runs a server's correction of a size that a writer has not reported.
+    pub async fn resize<T>(
+        &self,
+        record: &FileRecord,
+        change: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        Box::pin(self.ctx.change_file(&self.bfs_handle(&record.key), change)).await
+    }
 }
 
 const fn raise_to(found: &AppendReply) -> FileChange {
     FileChange::RaiseSize { epoch: TruncateEpoch(found.epoch), size: found.end, mtime_ns: 0 }
-}
-
-impl FileEnd<'_> {
-    /// Raises the size by up to `len` bytes beyond the end.
-    pub async fn reserve(&self, len: u64) -> Result<AppendOutcome, Failure> {
-        let size = self.end.saturating_add(len).min(self.limit().bytes());
-        if size <= self.end || !self.is_here() {
-            return Ok(AppendOutcome::Declined);
-        }
-        let capability = (&self.capability(SessionId(0))).into();
-        let raise = FileSize { capability, epoch: self.file.epoch, size, ..FileSize::default() };
-        let file: FileState = self.ctx.call_file(Kind::FileSize, self.id.fid, &raise).await?;
-        Ok(if file.epoch == raise.epoch { AppendOutcome::Done } else { AppendOutcome::Declined })
-    }
 }

@@ -15,14 +15,14 @@ use bb_proto::{Code, Failure, Fid, Kind, RegionIndex};
 use bb_runtime::boxed;
 use futures_util::future::LocalBoxFuture;
 
-use super::eviction::{SWEEP_BATCH, pace_sweep};
-use super::service::FileService;
+use super::Records;
+use crate::eviction::{SWEEP_BATCH, pace_sweep};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// For pacing, a request to a region counts as this many examined records.
 const RECORDS_PER_REQUEST: usize = 10;
 
-impl FileService {
+impl Records {
     /// Raises the file's size to the end of the data in its regions.
     ///
     /// # Errors
@@ -79,7 +79,7 @@ impl FileService {
 
     /// Raises the size of a file whose writer may have died. If a truncate or an unavailable region
     /// prevents that, it is retried in the background until the next primary takes over.
-    pub(super) async fn recover_size(self: &Rc<Self>, partition: &Rc<Partition>, fid: Fid) {
+    pub(crate) async fn recover_size(self: &Rc<Self>, partition: &Rc<Partition>, fid: Fid) {
         let Some(tenure) = partition.tenure() else { return };
         if self.try_recover_size(partition, fid).await {
             return;
@@ -111,7 +111,7 @@ impl FileService {
 
     /// Examines the files of a newly served partition after the grace period. A writer that is
     /// alive by then has reclaimed its opens.
-    pub(super) fn start_size_recovery(self: &Rc<Self>, partition: &Rc<Partition>) {
+    pub(crate) fn start_size_recovery(self: &Rc<Self>, partition: &Rc<Partition>) {
         let Some(tenure) = partition.tenure() else { return };
         if partition.state().files.is_empty() {
             return;

@@ -12,9 +12,9 @@ use bb_proto::{Code, Failure, ServiceClass, TruncateEpoch};
 use bb_runtime::boxed;
 use futures_util::future::LocalBoxFuture;
 
-use super::context::{FileContext, fid_of, to_failure};
-use super::service::{FileService, check_tenure};
-use super::stamp::UNKNOWN_NS;
+use super::{Records, check_tenure};
+use crate::context::{FileContext, fid_of, to_failure};
+use crate::stamp::UNKNOWN_NS;
 
 impl FileContext {
     /// Sets times with the caller's credentials.
@@ -42,10 +42,10 @@ impl FileContext {
     }
 }
 
-impl FileService {
+impl Records {
     /// Holds the file's lock until the stamp is refreshed. A stat or open in between would see an
     /// unexplained mtime, and put the file's dirty data in conflict.
-    pub(super) async fn set_times(
+    pub(crate) async fn set_times(
         &self,
         partition: &Rc<Partition>,
         request: &FileTimes,

@@ -6,9 +6,9 @@ use bb_proto::{Code, Failure, Fid, SessionId};
 use bb_runtime::boxed;
 use futures_util::future::LocalBoxFuture;
 
-use super::service::FileService;
+use super::Records;
 
-impl FileService {
+impl Records {
     /// The path of a file that has a record, if it is known.
     #[inline(never)]
     pub fn current_path<'a>(
@@ -23,7 +23,7 @@ impl FileService {
         })
     }
 
-    pub(super) async fn payer(
+    pub(crate) async fn payer(
         &self,
         partition: &Partition,
         query: FilePayer,

@@ -16,8 +16,8 @@ use bb_partition::file::{FileChange, FileRecord};
 use bb_proto::meta::{Attributes, BfsStatus};
 use bb_proto::{Failure, Fid};
 
-use super::context::{FileContext, to_failure};
-use super::service::FileService;
+use super::Records;
+use crate::context::{FileContext, to_failure};
 
 /// The status in a file's attributes on the BFS.
 pub fn status_of(found: &Attributes) -> BfsStatus {
@@ -67,9 +67,9 @@ fn keep(record: &FileRecord, found: &Attributes, ctime_ns: i64) -> Option<FileCh
     (ctime_ns > 0).then_some(change)
 }
 
-impl FileService {
+impl Records {
     /// The ctime to show instead of the one in `seen`, if any.
-    pub(super) async fn kept_ctime(
+    pub(crate) async fn kept_ctime(
         &self,
         partition: &Rc<Partition>,
         fid: Fid,
@@ -93,7 +93,7 @@ impl FileService {
     }
 
     /// Handles the report of a change that the digest does not show.
-    pub(super) async fn status_changed(
+    pub(crate) async fn status_changed(
         &self,
         partition: &Rc<Partition>,
         fid: Fid,
@@ -103,11 +103,12 @@ impl FileService {
     }
 
     /// Advances the kept ctime after a change that a sync could hide. The caller holds the file lock.
-    pub(super) async fn advance_ctime(
+    pub(crate) async fn advance_ctime(
         &self,
         partition: &Rc<Partition>,
         fid: Fid,
     ) -> Result<(), Failure> {
+        assert!(self.locks.is_locked(fid), "a change of the kept ctime needs the file lock");
         let tenure = partition.tenure();
         let may_hide =
             |record: &FileRecord| record.kept_ctime_ns != 0 || record.rare().sync.is_some();

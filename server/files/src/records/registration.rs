@@ -10,15 +10,15 @@ use bb_proto::meta::{FileRegions, FileState};
 use bb_proto::{Capability, Code, Failure, RegionIndex, Rights};
 use bb_transport::Peer;
 
-use super::service::{FileService, stale};
+use super::{Records, stale};
 
 /// A registration waits for this many others of its file, which may make it unnecessary. A run is
 /// registered by doubling. Ranks that write in different runs each need their own.
 const REGISTRATION_WAITS_MAX: u32 = RUN_REGIONS.ilog2() + 1;
 
-impl FileService {
+impl Records {
     /// Handles `FileRegions`.
-    pub(super) async fn register_regions(
+    pub(crate) async fn register_regions(
         &self,
         partition: &Rc<Partition>,
         peer: &Peer,
