@@ -116,4 +116,22 @@ impl FileService {
     ) -> LocalBoxFuture<'a, Result<(), Failure>> {
         self.records.raise_to_regions(partition, fid, record)
     }
+
+    /// Handles `Append`.
+    pub fn serve_append<'a>(
+        &'a self,
+        host: &'a PartitionHost,
+        request: Incoming,
+    ) -> LocalBoxFuture<'a, Result<Response, Failure>> {
+        self.appends.serve_append(host, request)
+    }
+
+    /// Handles `RegionEnd`.
+    pub fn serve_region_end<'a>(
+        &'a self,
+        host: &'a PartitionHost,
+        request: &'a Incoming,
+    ) -> LocalBoxFuture<'a, Result<Response, Failure>> {
+        self.appends.serve_region_end(host, request)
+    }
 }

@@ -27,13 +27,14 @@ use bb_runtime::sync::Semaphore;
 use bb_transport::{Incoming, Peer, Response, Role};
 use futures_util::future::{LocalBoxFuture, join};
 
+use super::append::Appends;
 use super::claims::ClaimTable;
 use super::context::{FileContext, fid_of};
 use super::dir_sync::DirSync;
 use super::eviction::Evictions;
 use super::external_change::IfEmptied;
 use super::lock_requests::AdvisoryLocks;
-use super::opens::{FileLocks, Open, Opener, Opens, session_ended};
+use super::opens::{Open, Opener, Opens, session_ended};
 use super::overwritten::Overwritten;
 use super::racing_opens::Removals;
 use super::records::owners::is_new_owner;
@@ -50,8 +51,7 @@ pub struct FileService {
     pub(super) opens: Rc<Opens>,
     pub(super) dir_sync: Rc<DirSync>,
     pub(super) records: Rc<Records>,
-    /// Serializes the appends to the files that end in this shard's regions.
-    pub(super) append_locks: FileLocks,
+    pub(super) appends: Appends,
     pub(super) advisory: AdvisoryLocks,
     pub(super) claims: RefCell<ClaimTable>,
     pub(super) evictions: Evictions,
@@ -84,12 +84,13 @@ impl FileService {
         let records = Records::new(ctx.clone(), opens.clone());
         let overwritten = Overwritten::new(ctx.rt.clone(), opens.clone());
         let successors = Successors::new(ctx.rt.clone(), overwritten.clone());
+        let appends = Appends::new(ctx.clone(), records.clone());
         Rc::new(Self {
             ctx,
             opens,
             dir_sync: Rc::default(),
             records,
-            append_locks: FileLocks::default(),
+            appends,
             advisory: AdvisoryLocks::new(grace),
             claims: RefCell::default(),
             evictions: Evictions::default(),

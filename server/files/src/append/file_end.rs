@@ -22,8 +22,7 @@ use bb_proto::{
 };
 
 use crate::FileContext;
-use crate::records::stale;
-use crate::service::FileService;
+use crate::records::{Records, stale};
 
 fn truncate_in_progress() -> Failure {
     Failure::new(Code::Busy, "a truncate of the file is in progress")
@@ -46,18 +45,19 @@ pub(super) struct FileEnd<'a> {
 impl<'a> FileEnd<'a> {
     /// Examines the region that contains `offset`.
     pub async fn find(
-        files: &'a FileService,
+        ctx: &'a FileContext,
+        records: &Records,
         partition: &'a Rc<Partition>,
         fid: Fid,
         offset: u64,
     ) -> Result<Self, Failure> {
-        let (ctx, tenure) = (&files.ctx, partition.tenure());
+        let tenure = partition.tenure();
         // Read the data before the size. Data that is synced and purged in between is within it.
         let data = data_end(partition, fid, offset);
-        let stat = FileStat { fid: fid.into(), ..FileStat::default() };
         let file: FileState = if ctx.partition_of(fid, RegionIndex(0)) == partition.id() {
-            files.stat(partition, &stat).await?
+            records.state_of(partition, fid)
         } else {
+            let stat = FileStat { fid: fid.into(), ..FileStat::default() };
             ctx.call_file(Kind::FileStat, fid, &stat).await?
         };
         if !file.known {

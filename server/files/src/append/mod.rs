@@ -9,6 +9,7 @@
 mod file_end;
 mod place;
 
+use std::rc::Rc;
 use std::time::Duration;
 
 use bb_context::authorize::check_capability;
@@ -20,13 +21,26 @@ use bb_transport::{Incoming, Response};
 use futures_util::future::LocalBoxFuture;
 
 use self::file_end::FileEnd;
-use super::FileService;
-use super::opens::FileLock;
+use crate::context::FileContext;
+use crate::opens::{FileLock, FileLocks};
+use crate::records::Records;
 
 /// Limits the wait for a file's earlier appends, so that retries do not pile up during an outage.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl FileService {
+/// Serves the appends to the files that end in a shard's regions.
+pub(crate) struct Appends {
+    ctx: FileContext,
+    records: Rc<Records>,
+    /// Serializes the appends to each file.
+    locks: FileLocks,
+}
+
+impl Appends {
+    pub(crate) fn new(ctx: FileContext, records: Rc<Records>) -> Self {
+        Self { ctx, records, locks: FileLocks::default() }
+    }
+
     /// Handles `Append`.
     ///
     /// # Errors
@@ -45,7 +59,8 @@ impl FileService {
             let wanted = place::validate(&commit, partition.id())?;
             let fid = commit.capability.fid;
             let _lock = self.lock_end(fid).await?;
-            let mut end = FileEnd::find(self, &partition, fid, wanted.offset).await?;
+            let mut end =
+                FileEnd::find(&self.ctx, &self.records, &partition, fid, wanted.offset).await?;
             end.check_known()?;
             let outcome = end.append(host, request, commit).await;
             Ok(Response::body(encode(&end.reply(outcome?))))
@@ -66,7 +81,8 @@ impl FileService {
             let partition = host.addressed(&request.header)?;
             let RegionEnd { fid, offset, reserve } = decode(&request.body)?;
             let _lock = self.lock_end(fid.into()).await?;
-            let end = FileEnd::find(self, &partition, fid.into(), offset).await?;
+            let end =
+                FileEnd::find(&self.ctx, &self.records, &partition, fid.into(), offset).await?;
             if reserve > 0 {
                 end.check_known()?;
             }
@@ -76,7 +92,7 @@ impl FileService {
     }
 
     async fn lock_end(&self, fid: Fid) -> Result<FileLock, Failure> {
-        let lock = self.ctx.rt.timeout(LOCK_TIMEOUT, self.append_locks.lock(fid)).await;
+        let lock = self.ctx.rt.timeout(LOCK_TIMEOUT, self.locks.lock(fid)).await;
         lock.map_err(|_| Failure::new(Code::Busy, "earlier appends to the file are in progress"))
     }
 }
