@@ -23,8 +23,7 @@ use bb_proto::{Failure, Fid};
 use futures_channel::oneshot;
 
 use super::context::{FileContext, to_failure};
-use super::records::stale;
-use super::service::FileService;
+use super::records::{Records, stale};
 
 /// Minimum number of files cached as durable, at 16 bytes each. An evicted file costs one more
 /// directory fsync.
@@ -167,42 +166,42 @@ impl DirSync {
             None => false,
         }
     }
-}
 
-impl FileService {
     /// Makes a file's inode and directory entry durable on the BFS. Does nothing for an unlinked
     /// file.
     ///
     /// # Errors
     /// A BFS error, or `StaleFile` if the file has no record.
-    pub(super) async fn make_name_durable(
+    pub async fn make_name_durable(
         &self,
+        ctx: &FileContext,
+        records: &Records,
         partition: &Partition,
         fid: Fid,
     ) -> Result<(), Failure> {
-        if Mutant::ForgetName.is_active() || self.dir_sync.wait_durable(fid).await {
+        if Mutant::ForgetName.is_active() || self.wait_durable(fid).await {
             return Ok(());
         }
-        let record = self.records.record(partition, fid).ok_or_else(stale)?;
+        let record = records.record(partition, fid).ok_or_else(stale)?;
         // The name of a file in a write-back tree is in the log.
         if record.rare().hidden || record.key.tree().is_some() {
             return Ok(());
         }
         // The file was renamed, was opened on another node or long ago, or the earlier fsync
         // failed.
-        let named = if needs_barrier(&*self.ctx.bfs) {
-            self.ctx.bfs.commit_metadata().await
+        let named = if needs_barrier(&*ctx.bfs) {
+            ctx.bfs.commit_metadata().await
         } else {
-            let (bfs, bfs_handle) = (&self.ctx.bfs, self.records.bfs_handle(&record.key));
-            match self.ctx.retry_if_stale(|| bfs.fsync_name(&bfs_handle)).await {
+            let (bfs, bfs_handle) = (&ctx.bfs, records.bfs_handle(&record.key));
+            match ctx.retry_if_stale(|| bfs.fsync_name(&bfs_handle)).await {
                 // The file may still exist, and a client takes `StaleFile` to mean that it does
                 // not. A sync of the whole file system covers its name wherever it is.
                 Err(BfsError::Errno(libc::ESTALE)) => bfs.fsync_removals(None).await.map(drop),
                 named => named,
             }
         };
-        confirmed(&*self.ctx.bfs, named).await.map_err(|error| to_failure(&error))?;
-        self.dir_sync.add(fid);
+        confirmed(&*ctx.bfs, named).await.map_err(|error| to_failure(&error))?;
+        self.add(fid);
         Ok(())
     }
 }

@@ -14,14 +14,14 @@ use bb_partition::file::FileChange;
 use bb_proto::meta::{
     CLAIM_SILENCE, LOCK_RANGES_MAX, LockOutcome, LockRange, LockReply, SetLocks, TestLock,
 };
-use bb_proto::{Capability, Code, Failure, Fid, PartitionId, Rights};
+use bb_proto::{Capability, Code, Failure, Fid, PartitionId, Rights, SessionId};
 use bb_runtime::Instant;
 use bb_transport::Peer;
 
+use super::context::FileContext;
 use super::lock_table::{LockTable, Recovery, reply};
-use super::opens::session_ended;
-use super::records::stale;
-use super::service::FileService;
+use super::opens::{Opens, session_ended};
+use super::records::{Records, stale};
 
 /// The longest time for which a request waits for a lock to be released.
 const WAIT_MAX: Duration = Duration::from_secs(5);
@@ -35,23 +35,41 @@ struct GracePeriod {
 
 /// The advisory locks on this node.
 pub(super) struct AdvisoryLocks {
-    pub table: RefCell<LockTable>,
+    ctx: FileContext,
+    records: Rc<Records>,
+    opens: Rc<Opens>,
+    table: RefCell<LockTable>,
     grace_periods: RefCell<BTreeMap<PartitionId, GracePeriod>>,
     grace: Duration,
 }
 
 impl AdvisoryLocks {
     /// Clients renew their locks twelve times per session `lease`.
-    pub fn new(lease: Duration) -> Self {
+    pub(crate) fn new(
+        ctx: FileContext,
+        records: Rc<Records>,
+        opens: Rc<Opens>,
+        lease: Duration,
+    ) -> Self {
         let table = RefCell::new(LockTable::new(2 * lease, CLAIM_SILENCE.max(lease / 8)));
-        Self { table, grace_periods: RefCell::default(), grace: lease / 3 }
+        Self { ctx, records, opens, table, grace_periods: RefCell::default(), grace: lease / 3 }
     }
 
     /// Starts the grace period of a newly served partition, whose files `is_here` selects.
-    pub fn begin_grace(&self, partition: PartitionId, is_here: impl Fn(Fid) -> bool, now: Instant) {
+    pub(crate) fn begin_grace(
+        &self,
+        partition: PartitionId,
+        is_here: impl Fn(Fid) -> bool,
+        now: Instant,
+    ) {
         self.table.borrow_mut().remove_files(is_here);
         let period = GracePeriod { until: now + self.grace, first_locked: BTreeSet::new() };
         self.grace_periods.borrow_mut().insert(partition, period);
+    }
+
+    /// Ends a session's locks on the files that `is_here` selects.
+    pub(crate) fn end_session(&self, session: SessionId, is_here: impl Fn(Fid) -> bool) {
+        self.table.borrow_mut().end_session(session, self.ctx.rt.now(), is_here);
     }
 
     fn note_first_lock(&self, partition: PartitionId, fid: Fid, now: Instant) {
@@ -60,11 +78,9 @@ impl AdvisoryLocks {
             period.first_locked.insert(fid);
         }
     }
-}
 
-impl FileService {
     fn lock_recovery(&self, partition: &Partition, fid: Fid) -> Recovery {
-        let periods = self.advisory.grace_periods.borrow();
+        let periods = self.grace_periods.borrow();
         let is_open = periods.get(&partition.id()).is_some_and(|period| {
             self.ctx.rt.now() < period.until && !period.first_locked.contains(&fid)
         });
@@ -83,7 +99,7 @@ impl FileService {
         Ok(())
     }
 
-    pub(super) async fn set_locks(
+    pub(crate) async fn set_locks(
         &self,
         partition: &Rc<Partition>,
         peer: &Peer,
@@ -94,7 +110,7 @@ impl FileService {
         check_ranges(&request.ranges)?;
         let (fid, session) = (capability.fid, capability.session);
         if request.acquires && !self.records.record(partition, fid).ok_or_else(stale)?.was_locked {
-            self.advisory.note_first_lock(partition.id(), fid, self.ctx.rt.now());
+            self.note_first_lock(partition.id(), fid, self.ctx.rt.now());
             self.records.change(partition, fid, FileChange::SetLocked).await?;
         }
         // A release also ends a lapsed lock.
@@ -102,13 +118,13 @@ impl FileService {
             return Err(session_ended());
         }
         let (recovery, now) = (self.lock_recovery(partition, fid), self.ctx.rt.now());
-        let mut table = self.advisory.table.borrow_mut();
+        let mut table = self.table.borrow_mut();
         table
             .set(fid, (session, request.owner), request, &peer.presence, recovery, now)
             .ok_or_else(|| Failure::new(Code::Busy, "a later lock request has overtaken this one"))
     }
 
-    pub(super) async fn test_lock(
+    pub(crate) async fn test_lock(
         &self,
         partition: &Partition,
         peer: &Peer,
@@ -124,7 +140,7 @@ impl FileService {
                 return Ok(reply(LockOutcome::Grace));
             }
             let (conflict, changed) = {
-                let mut table = self.advisory.table.borrow_mut();
+                let mut table = self.table.borrow_mut();
                 (table.conflict(fid, owner, &request.range, rt.now()), table.changed(fid))
             };
             let (Some(conflict), Some(changed)) = (conflict, changed) else {

@@ -52,7 +52,7 @@ pub struct FileService {
     pub(super) dir_sync: Rc<DirSync>,
     pub(super) records: Rc<Records>,
     pub(super) appends: Appends,
-    pub(super) advisory: AdvisoryLocks,
+    advisory: AdvisoryLocks,
     pub(super) claims: RefCell<ClaimTable>,
     pub(super) evictions: Evictions,
     pub(super) removals: Removals,
@@ -85,13 +85,14 @@ impl FileService {
         let overwritten = Overwritten::new(ctx.rt.clone(), opens.clone());
         let successors = Successors::new(ctx.rt.clone(), overwritten.clone());
         let appends = Appends::new(ctx.clone(), records.clone());
+        let advisory = AdvisoryLocks::new(ctx.clone(), records.clone(), opens.clone(), grace);
         Rc::new(Self {
             ctx,
             opens,
             dir_sync: Rc::default(),
             records,
             appends,
-            advisory: AdvisoryLocks::new(grace),
+            advisory,
             claims: RefCell::default(),
             evictions: Evictions::default(),
             removals: Removals::default(),
@@ -187,8 +188,12 @@ impl FileService {
                     self.records.set_times(&partition, &decode(body)?).await?;
                     encode(&Done {})
                 }
-                Kind::SetLocks => encode(&self.set_locks(&partition, peer, &decode(body)?).await?),
-                Kind::TestLock => encode(&self.test_lock(&partition, peer, &decode(body)?).await?),
+                Kind::SetLocks => {
+                    encode(&self.advisory.set_locks(&partition, peer, &decode(body)?).await?)
+                }
+                Kind::TestLock => {
+                    encode(&self.advisory.test_lock(&partition, peer, &decode(body)?).await?)
+                }
                 Kind::Claim => encode(&self.serve_claim(&partition, peer, &decode(body)?)?),
                 Kind::ClaimWatch => {
                     encode(&self.serve_claim_watch(&partition, peer, &decode(body)?).await?)
@@ -251,7 +256,7 @@ impl FileService {
                 return host.clone().handle(request).await;
             }
             let partition = host.addressed(&request.header)?;
-            let named = self.make_name_durable(&partition, fid);
+            let named = self.dir_sync.make_name_durable(&self.ctx, &self.records, &partition, fid);
             let (response, named) = join(host.clone().handle(request), named).await;
             let response = response?;
             if let Err(failure) = named {
@@ -619,7 +624,7 @@ impl FileService {
         }
         if request.durable_name {
             // Size and mtime are already logged, even if this fails.
-            self.make_name_durable(partition, fid).await?;
+            self.dir_sync.make_name_durable(&self.ctx, &self.records, partition, fid).await?;
         }
         let append_at = match request.append {
             0 => 0,
@@ -724,8 +729,7 @@ impl FileService {
             }
         }
         // The next holder of a lock must see the final sizes.
-        let now = self.ctx.rt.now();
-        self.advisory.table.borrow_mut().end_session(session, now, |fid| at(fid).is_some());
+        self.advisory.end_session(session, |fid| at(fid).is_some());
     }
 
     /// Decides the open of a quarantined file that has a record. The caller holds the file lock.
