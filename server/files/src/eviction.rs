@@ -29,8 +29,9 @@ use bb_runtime::limiter::Rate;
 use bb_runtime::sync::Semaphore;
 use bb_runtime::{Instant, Rt};
 
-use super::context::to_failure;
-use super::service::FileService;
+use super::context::{FileContext, to_failure};
+use super::opens::Opens;
+use super::records::Records;
 
 /// Maximum number of evictions in flight per shard. Each waits for one or two log writes.
 const EVICTIONS_IN_FLIGHT: u64 = 64;
@@ -61,8 +62,14 @@ enum Attempt {
     RemovingRecord,
 }
 
-/// The eviction state of a node's files.
+/// The files that a sweep found unused, with their epoch and the time at which to evict them.
+type Candidates = BTreeMap<Fid, (TruncateEpoch, Instant)>;
+
+/// Decides when the records of a shard's files are removed.
 pub(super) struct Evictions {
+    ctx: FileContext,
+    records: Rc<Records>,
+    opens: Rc<Opens>,
     attempts: RefCell<BTreeMap<Fid, Attempt>>,
     /// The number of holds on each file.
     holds: RefCell<BTreeMap<Fid, usize>>,
@@ -80,9 +87,12 @@ pub(super) struct Evictions {
     sweep_turn: Semaphore,
 }
 
-impl Default for Evictions {
-    fn default() -> Self {
-        Self {
+impl Evictions {
+    pub(crate) fn new(ctx: FileContext, records: Rc<Records>, opens: Rc<Opens>) -> Rc<Self> {
+        Rc::new(Self {
+            ctx,
+            records,
+            opens,
             attempts: RefCell::default(),
             holds: RefCell::default(),
             created_in_grace: RefCell::default(),
@@ -92,13 +102,11 @@ impl Default for Evictions {
             has_batch_timer: Cell::new(false),
             permits: Semaphore::new(EVICTIONS_IN_FLIGHT),
             sweep_turn: Semaphore::new(1),
-        }
+        })
     }
-}
 
-impl Evictions {
     /// Cancels a file's eviction. Returns false if it is too late for that.
-    pub(super) fn cancel(&self, fid: Fid) -> bool {
+    pub(crate) fn cancel(&self, fid: Fid) -> bool {
         match self.attempts.borrow_mut().get_mut(&fid) {
             Some(Attempt::RemovingRecord) => return false,
             Some(attempt) => *attempt = Attempt::Cancelled,
@@ -108,74 +116,39 @@ impl Evictions {
     }
 
     /// Notes that a record was created during the grace period.
-    pub(super) fn note_created_in_grace(&self, fid: Fid) {
+    pub(crate) fn note_created_in_grace(&self, fid: Fid) {
         self.created_in_grace.borrow_mut().insert(fid);
     }
 
     /// Subjects the files that `which` selects to a new grace period.
-    pub(super) fn begin_grace(&self, which: impl Fn(Fid) -> bool, now: Tick) {
+    pub(crate) fn begin_grace(&self, which: impl Fn(Fid) -> bool, now: Tick) {
         self.created_in_grace.borrow_mut().retain(|fid| !which(*fid));
         self.took_over_at.set(now);
     }
 
     /// Notes that the record of a deleted file is being dropped, or that the file's mode has changed. See
-    /// [`FileService::stat_if_evicted`].
-    pub(super) fn note_drop(&self, fid: Fid, now: Tick) {
+    /// [`Self::stat_if_evicted`].
+    pub(crate) fn note_drop(&self, fid: Fid, now: Tick) {
         self.evicted_at(fid).set(now);
     }
 
     fn evicted_at(&self, fid: Fid) -> &Cell<Tick> {
         &self.evicted_at[usize::try_from(fid.0 % EVICTION_HASHES as u128).unwrap_or_default()]
     }
-}
 
-/// Keeps a file's record from being evicted until it is dropped.
-pub struct FileHold {
-    files: Weak<FileService>,
-    partition: Rc<Partition>,
-    fid: Fid,
-}
-
-impl FileHold {
-    /// Releases the hold, and evicts the file if nothing else needs it.
-    pub fn release(self) {
-        let (files, partition, fid) = (self.files.upgrade(), self.partition.clone(), self.fid);
-        drop(self);
-        if let (Some(files), Some(record)) = (files, partition.file(fid)) {
-            files.evict_if_unused(&partition, fid, &record);
-        }
-    }
-}
-
-impl Drop for FileHold {
-    fn drop(&mut self) {
-        let Some(files) = self.files.upgrade() else { return };
-        let mut holds = files.evictions.holds.borrow_mut();
-        let count = holds.get_mut(&self.fid).expect("each hold is counted");
-        *count -= 1;
-        if *count == 0 {
-            holds.remove(&self.fid);
-        }
-    }
-}
-
-/// The files that a sweep found unused, with their epoch and the time at which to evict them.
-type Candidates = BTreeMap<Fid, (TruncateEpoch, Instant)>;
-
-impl FileService {
     /// Keeps a file's record for an operation that may outlive the client's open.
     pub fn hold(self: &Rc<Self>, partition: &Rc<Partition>, fid: Fid) -> FileHold {
-        self.evictions.cancel(fid);
-        *self.evictions.holds.borrow_mut().entry(fid).or_default() += 1;
-        FileHold { files: Rc::downgrade(self), partition: partition.clone(), fid }
+        self.cancel(fid);
+        *self.holds.borrow_mut().entry(fid).or_default() += 1;
+        FileHold { evictions: Rc::downgrade(self), partition: partition.clone(), fid }
     }
 
     /// Cancels the eviction of a file, because one of its regions is about to open.
     ///
     /// # Errors
     /// [`Code::Busy`] if the record is being removed.
-    pub(super) fn keep_for_region(&self, partition: &Partition, fid: Fid) -> Result<(), Failure> {
-        if self.evictions.cancel(fid) && !partition.has_pending_removal(fid) {
+    pub(crate) fn keep_for_region(&self, partition: &Partition, fid: Fid) -> Result<(), Failure> {
+        if self.cancel(fid) && !partition.has_pending_removal(fid) {
             return Ok(());
         }
         Err(Failure::new(Code::Busy, "the file's record is being removed"))
@@ -185,13 +158,13 @@ impl FileService {
     /// A stamp that a request carries from that time could predate a sync or truncate.
     ///
     /// Fails with [`Code::StaleFile`] if the file was deleted. Its stamp lacks the dropped data.
-    pub(super) async fn stat_if_evicted(
+    pub(crate) async fn stat_if_evicted(
         &self,
         fid: Fid,
         bfs_handle: &BfsHandle,
         tick: Tick,
     ) -> Result<Option<Attributes>, Failure> {
-        let last = self.evictions.evicted_at(fid).get().max(self.evictions.took_over_at.get());
+        let last = self.evicted_at(fid).get().max(self.took_over_at.get());
         if tick.0 > last.0 + TICK_LAG_MAX {
             return Ok(None);
         }
@@ -200,9 +173,9 @@ impl FileService {
     }
 
     /// Whether a client may have an open of the file that it has not yet reported to this node.
-    pub(super) fn may_be_reclaimed(&self, fid: Fid) -> bool {
+    pub(crate) fn may_be_reclaimed(&self, fid: Fid) -> bool {
         self.ctx.rt.now() < self.opens.grace_until()
-            && !self.evictions.created_in_grace.borrow().contains(&fid)
+            && !self.created_in_grace.borrow().contains(&fid)
     }
 
     /// True if nothing on this node needs the record.
@@ -214,11 +187,11 @@ impl FileService {
             && state.regions.are_unused(fid)
             && !self.opens.is_known(fid)
             && !self.may_be_reclaimed(fid)
-            && !self.evictions.holds.borrow().contains_key(&fid)
+            && !self.holds.borrow().contains_key(&fid)
     }
 
     /// Starts the eviction of a file if it is unused. A truncated file is left to the sweep.
-    pub(super) fn evict_if_unused(
+    pub(crate) fn evict_if_unused(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
         fid: Fid,
@@ -230,7 +203,7 @@ impl FileService {
     }
 
     /// Like [`Self::evict_if_unused`], but a file that was only read joins the next batch.
-    pub(super) fn evict_after_close(
+    pub(crate) fn evict_after_close(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
         fid: Fid,
@@ -240,22 +213,23 @@ impl FileService {
         if !record.is_redundant() || record.path.is_some() {
             return self.evict_if_unused(partition, fid, record);
         }
-        self.evictions.read_batch.borrow_mut().insert(fid, Rc::downgrade(partition));
-        if self.evictions.read_batch.borrow().len() >= READ_BATCH_MAX {
+        self.read_batch.borrow_mut().insert(fid, Rc::downgrade(partition));
+        if self.read_batch.borrow().len() >= READ_BATCH_MAX {
             self.evict_read_batch();
-        } else if !self.evictions.has_batch_timer.replace(true) {
+        } else if !self.has_batch_timer.replace(true) {
             let (this, rt) = (Rc::downgrade(self), self.ctx.rt.clone());
             self.ctx.rt.spawn(async move {
                 rt.sleep(READ_BATCH_DELAY).await;
                 let Some(this) = this.upgrade() else { return };
-                this.evictions.has_batch_timer.set(false);
+                let had_timer = this.has_batch_timer.replace(false);
+                assert!(had_timer, "a shard has one timer for its read batch");
                 this.evict_read_batch();
             });
         }
     }
 
     fn evict_read_batch(self: &Rc<Self>) {
-        for (fid, partition) in self.evictions.read_batch.take() {
+        for (fid, partition) in self.read_batch.take() {
             if let Some(partition) = partition.upgrade().filter(|partition| partition.serves())
                 && let Some(record) = self.records.record(&partition, fid)
             {
@@ -267,15 +241,15 @@ impl FileService {
     fn spawn_eviction(self: &Rc<Self>, partition: &Rc<Partition>, fid: Fid, epoch: TruncateEpoch) {
         let (this, partition) = (self.clone(), partition.clone());
         self.ctx.rt.spawn(async move {
-            let _permit = this.evictions.permits.acquire(1).await;
-            if this.evictions.attempts.borrow().contains_key(&fid) {
+            let _permit = this.permits.acquire(1).await;
+            if this.attempts.borrow().contains_key(&fid) {
                 return;
             }
-            this.evictions.attempts.borrow_mut().insert(fid, Attempt::EvictingRegions);
+            this.attempts.borrow_mut().insert(fid, Attempt::EvictingRegions);
             if let Err(failure) = this.evict(&partition, fid, epoch).await {
                 tracing::debug!(%fid, %failure, "did not evict a file; the sweep will retry");
             }
-            let attempt = this.evictions.attempts.borrow_mut().remove(&fid);
+            let attempt = this.attempts.borrow_mut().remove(&fid);
             assert!(attempt.is_some(), "only its own task ends an eviction");
         });
     }
@@ -303,7 +277,7 @@ impl FileService {
         if unused().is_none_or(|now| now.runs != record.runs) {
             return Ok(());
         }
-        let before = self.evictions.attempts.borrow_mut().insert(fid, Attempt::RemovingRecord);
+        let before = self.attempts.borrow_mut().insert(fid, Attempt::RemovingRecord);
         assert!(
             matches!(before, Some(Attempt::EvictingRegions | Attempt::Cancelled)),
             "an eviction removes the record once, after the regions"
@@ -316,7 +290,7 @@ impl FileService {
             self.records.change_within(partition, tenure, fid, FileChange::Dequeue { op }).await?;
         }
         if !record.is_redundant() || !record.rare().truncates.is_empty() {
-            self.evictions.evicted_at(fid).set(self.ctx.shared.tick());
+            self.evicted_at(fid).set(self.ctx.shared.tick());
         }
         if record.is_redundant() {
             // This is the close of every file that was only read through, so do not wait for the
@@ -327,22 +301,22 @@ impl FileService {
                 .change_within(partition, tenure, fid, FileChange::EvictWithRegions)
                 .await?;
             // The record answered requests until now.
-            self.evictions.evicted_at(fid).set(self.ctx.shared.tick());
+            self.evicted_at(fid).set(self.ctx.shared.tick());
         }
         self.forget(fid, &self.records.bfs_handle(&record.key)).await;
         Ok(())
     }
 
     /// Releases what remains of a file after its record was removed.
-    pub(super) async fn forget(&self, fid: Fid, bfs_handle: &BfsHandle) {
-        self.evictions.created_in_grace.borrow_mut().remove(&fid);
+    pub(crate) async fn forget(&self, fid: Fid, bfs_handle: &BfsHandle) {
+        self.created_in_grace.borrow_mut().remove(&fid);
         if let Err(error) = self.ctx.bfs.forget(bfs_handle).await {
             tracing::debug!(%fid, %error, "cannot remove the location hint of a file");
         }
     }
 
     /// Sweeps a partition periodically until this node's tenure ends.
-    pub(super) fn start_sweep(self: &Rc<Self>, partition: &Rc<Partition>) {
+    pub(crate) fn start_sweep(self: &Rc<Self>, partition: &Rc<Partition>) {
         let Some(tenure) = partition.tenure() else { return };
         let (this, partition) = (Rc::downgrade(self), Rc::downgrade(partition));
         let rt = self.ctx.rt.clone();
@@ -364,9 +338,9 @@ impl FileService {
     /// Evicts the unused files that are due, and returns all unused files.
     async fn sweep(self: &Rc<Self>, partition: &Rc<Partition>, before: &Candidates) -> Candidates {
         if self.ctx.rt.now() >= self.opens.grace_until() {
-            self.evictions.created_in_grace.borrow_mut().clear();
+            self.created_in_grace.borrow_mut().clear();
         }
-        let _turn = self.evictions.sweep_turn.acquire(1).await;
+        let _turn = self.sweep_turn.acquire(1).await;
         let (mut candidates, mut last) = (Candidates::new(), None);
         loop {
             let (now, mut examined) = (self.ctx.rt.now(), 0_u32);
@@ -393,6 +367,38 @@ impl FileService {
                 return candidates;
             }
             pace_sweep(&self.ctx.rt, self.ctx.shared.pacing(), examined).await;
+        }
+    }
+}
+
+/// Keeps a file's record from being evicted until it is dropped.
+pub struct FileHold {
+    evictions: Weak<Evictions>,
+    partition: Rc<Partition>,
+    fid: Fid,
+}
+
+impl FileHold {
+    /// Releases the hold, and evicts the file if nothing else needs it.
+    pub fn release(self) {
+        let evictions = self.evictions.upgrade();
+        let partition = self.partition.clone();
+        let fid = self.fid;
+        drop(self);
+        if let (Some(evictions), Some(record)) = (evictions, partition.file(fid)) {
+            evictions.evict_if_unused(&partition, fid, &record);
+        }
+    }
+}
+
+impl Drop for FileHold {
+    fn drop(&mut self) {
+        let Some(evictions) = self.evictions.upgrade() else { return };
+        let mut holds = evictions.holds.borrow_mut();
+        let count = holds.get_mut(&self.fid).expect("each hold is counted");
+        *count -= 1;
+        if *count == 0 {
+            holds.remove(&self.fid);
         }
     }
 }

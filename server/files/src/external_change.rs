@@ -96,7 +96,7 @@ impl FileService {
         if let Some(record) = self.records.record(partition, fid) {
             return Ok((!record.rare().dropping).then(|| self.records.state(fid, &record)));
         }
-        match self.stat_if_evicted(fid, &request.bfs_handle, Tick(request.tick)).await {
+        match self.evictions.stat_if_evicted(fid, &request.bfs_handle, Tick(request.tick)).await {
             Ok(Some(Attributes { size, mtime_ns, .. })) => {
                 Ok(Some(FileState { known: true, size, mtime_ns, ..FileState::default() }))
             }

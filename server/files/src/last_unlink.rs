@@ -230,7 +230,7 @@ impl FileService {
             partition.submit_ahead(tenure, ServiceClass::Client, mutation).await?;
         }
         self.records.change_within(partition, tenure, fid, FileChange::DropEnd).await?;
-        self.forget(fid, &self.records.bfs_handle(&record.key)).await;
+        self.evictions.forget(fid, &self.records.bfs_handle(&record.key)).await;
         Ok(())
     }
 
@@ -250,7 +250,7 @@ impl FileService {
         self.evictions.note_drop(fid, self.ctx.shared.tick());
         // If this record is lost, the next primary drops the regions again and logs it.
         self.records.change_no_wait(partition, fid, FileChange::DropEnd).await?;
-        self.forget(fid, &self.records.bfs_handle(&record.key)).await;
+        self.evictions.forget(fid, &self.records.bfs_handle(&record.key)).await;
         Ok(())
     }
 
@@ -342,7 +342,7 @@ impl FileService {
     /// Resumes the truncates, drops and evictions that the previous primary left unfinished in
     /// `partition`.
     pub fn resume(self: &Rc<Self>, partition: &Rc<Partition>) {
-        self.start_sweep(partition);
+        self.evictions.start_sweep(partition);
         self.records.start_size_recovery(partition);
         let unfinished: Vec<Fid> = {
             let state = partition.state();

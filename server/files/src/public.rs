@@ -12,6 +12,7 @@ use bb_transport::{Incoming, Response};
 use futures_util::future::LocalBoxFuture;
 
 use super::FileService;
+use super::eviction::FileHold;
 use super::opens::FileLock;
 
 impl FileService {
@@ -133,5 +134,10 @@ impl FileService {
         request: &'a Incoming,
     ) -> LocalBoxFuture<'a, Result<Response, Failure>> {
         self.appends.serve_region_end(host, request)
+    }
+
+    /// Keeps a file's record for an operation that may outlive the client's open.
+    pub fn hold(&self, partition: &Rc<Partition>, fid: Fid) -> FileHold {
+        self.evictions.hold(partition, fid)
     }
 }

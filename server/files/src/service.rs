@@ -54,7 +54,7 @@ pub struct FileService {
     pub(super) appends: Appends,
     advisory: AdvisoryLocks,
     pub(super) claims: RefCell<ClaimTable>,
-    pub(super) evictions: Evictions,
+    pub(super) evictions: Rc<Evictions>,
     pub(super) removals: Removals,
     removal_turns: RemovalTurns,
     pub(super) waiting_drops: WaitingDrops,
@@ -86,6 +86,7 @@ impl FileService {
         let successors = Successors::new(ctx.rt.clone(), overwritten.clone());
         let appends = Appends::new(ctx.clone(), records.clone());
         let advisory = AdvisoryLocks::new(ctx.clone(), records.clone(), opens.clone(), grace);
+        let evictions = Evictions::new(ctx.clone(), records.clone(), opens.clone());
         Rc::new(Self {
             ctx,
             opens,
@@ -94,7 +95,7 @@ impl FileService {
             appends,
             advisory,
             claims: RefCell::default(),
-            evictions: Evictions::default(),
+            evictions,
             removals: Removals::default(),
             removal_turns: RemovalTurns::default(),
             waiting_drops: WaitingDrops::default(),
@@ -278,7 +279,7 @@ impl FileService {
 
     /// Whether the file has a writer, or one may still reclaim its open.
     pub fn may_have_writer(&self, fid: Fid) -> bool {
-        self.opens.has_writer(fid) || self.may_be_reclaimed(fid)
+        self.opens.has_writer(fid) || self.evictions.may_be_reclaimed(fid)
     }
 
     /// Whether the file is worth several stripes on the BFS, or has a writer that may make it so.
@@ -419,7 +420,9 @@ impl FileService {
             true => Ok(None),
             // The inode of a write-back tree may not be applied yet.
             false if request.is_new && key.tree().is_some() => Ok(None),
-            false => self.stat_if_evicted(fid, &request.bfs_handle, Tick(request.tick)).await,
+            false => {
+                self.evictions.stat_if_evicted(fid, &request.bfs_handle, Tick(request.tick)).await
+            }
         }
     }
 
@@ -651,7 +654,7 @@ impl FileService {
             // This also waits out a grace period that another partition has started meanwhile.
             self.finish_later(partition, fid);
         } else {
-            self.evict_after_close(partition, fid, record);
+            self.evictions.evict_after_close(partition, fid, record);
         }
     }
 
@@ -667,7 +670,7 @@ impl FileService {
         };
         let mut state = self.records.state(fid, &record);
         if let Some(after) = request.truncates_after {
-            self.keep_for_region(partition, fid)?;
+            self.evictions.keep_for_region(partition, fid)?;
             let truncates = partition.state().files.truncate_state(fid, TruncateEpoch(after));
             state.size = truncates.map_or(u64::MAX, |truncates| truncates.size);
         }
@@ -749,7 +752,7 @@ impl FileService {
         if request.admits_quarantined {
             return Ok(());
         }
-        self.evict_if_unused(partition, fid, &record);
+        self.evictions.evict_if_unused(partition, fid, &record);
         Err(quarantine::refusal())
     }
 }

@@ -63,7 +63,7 @@ impl FileService {
         // The holder's open would have kept the old record for that long, so a crash has lost it
         // before it was durable. This primary has made the new one, and has granted nothing.
         let was_never_logged = Duration::from_millis(reclaim.silent_ms) < self.grace
-            && !self.may_be_reclaimed(fid)
+            && !self.evictions.may_be_reclaimed(fid)
             && self.claims.borrow().is_in_grace(partition.id(), fid, self.ctx.rt.now());
         is_empty || was_never_logged
     }

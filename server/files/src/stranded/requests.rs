@@ -291,7 +291,7 @@ impl StrandedService {
         self.ctx.notify_regions(Kind::RegionDrop, fid, record.regions(), name).await?;
         self.files.records.change(partition, fid, FileChange::DropEnd).await?;
         if !record.is_unidentified() {
-            self.files.forget(fid, &self.files.records.bfs_handle(&record.key)).await;
+            self.files.evictions.forget(fid, &self.files.records.bfs_handle(&record.key)).await;
         }
         Ok(())
     }
