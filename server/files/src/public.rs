@@ -6,7 +6,7 @@ use bb_partition::file::FileChange;
 use bb_partition::file::record::{FileRecord, HandleKey};
 use bb_partition::size_limit::SizeLimit;
 use bb_partition::{Partition, PartitionHost};
-use bb_proto::meta::{BfsHandle, ByteCounts, FileState};
+use bb_proto::meta::{BfsHandle, ByteCounts, FileOwner, FileState};
 use bb_proto::{Failure, Fid, TruncateEpoch};
 use bb_transport::{Incoming, Response};
 use futures_util::future::LocalBoxFuture;
@@ -139,5 +139,35 @@ impl FileService {
     /// Keeps a file's record for an operation that may outlive the client's open.
     pub fn hold(&self, partition: &Rc<Partition>, fid: Fid) -> FileHold {
         self.evictions.hold(partition, fid)
+    }
+
+    /// Keeps a file's data recoverable after its drop, if any of it is unsynced.
+    pub fn retain<'a>(
+        &'a self,
+        partition: &'a Rc<Partition>,
+        fid: Fid,
+        owner: FileOwner,
+        path: &'a [u8],
+    ) -> LocalBoxFuture<'a, Result<(), Failure>> {
+        self.drops.retain(partition, fid, owner, path)
+    }
+
+    /// Ends a file's retention, and completes its drop if that is waiting.
+    pub fn release<'a>(
+        &'a self,
+        partition: &'a Rc<Partition>,
+        fid: Fid,
+    ) -> LocalBoxFuture<'a, Result<(), Failure>> {
+        self.drops.release(partition, fid)
+    }
+
+    /// Completes the postponed drops now, so that their data no longer counts as dirty.
+    pub fn finish_postponed_drops(&self) -> LocalBoxFuture<'static, ()> {
+        self.drops.finish_postponed_drops()
+    }
+
+    /// Tells the service whether the buffer is nearly full although no automatic purge runs.
+    pub fn set_space_needed(&self, is_needed: bool) {
+        self.drops.set_space_needed(is_needed);
     }
 }

@@ -2,7 +2,7 @@
 //! its region 0.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -23,7 +23,6 @@ use bb_proto::{
     Tick, TruncateEpoch,
 };
 use bb_runtime::boxed;
-use bb_runtime::sync::Semaphore;
 use bb_transport::{Incoming, Peer, Response, Role};
 use futures_util::future::{LocalBoxFuture, join};
 
@@ -31,6 +30,7 @@ use super::append::Appends;
 use super::claims::ClaimTable;
 use super::context::{FileContext, fid_of};
 use super::dir_sync::DirSync;
+use super::drops::Drops;
 use super::eviction::Evictions;
 use super::external_change::IfEmptied;
 use super::lock_requests::AdvisoryLocks;
@@ -41,7 +41,6 @@ use super::records::owners::is_new_owner;
 use super::records::quarantine::SIZE_MIN;
 use super::records::{Records, is_storable, stale};
 use super::removal_turns::RemovalTurns;
-use super::retention::WaitingDrops;
 use super::stamp::stamp_of;
 use super::successors::{OwnedPath, Successors};
 
@@ -53,18 +52,13 @@ pub struct FileService {
     pub(super) records: Rc<Records>,
     pub(super) appends: Appends,
     advisory: AdvisoryLocks,
-    pub(super) claims: RefCell<ClaimTable>,
+    pub(super) claims: Rc<RefCell<ClaimTable>>,
     pub(super) evictions: Rc<Evictions>,
-    pub(super) removals: Removals,
+    pub(super) removals: Rc<Removals>,
     removal_turns: RemovalTurns,
-    pub(super) waiting_drops: WaitingDrops,
+    pub(super) drops: Rc<Drops>,
     pub(super) successors: Rc<Successors>,
     pub(super) overwritten: Rc<Overwritten>,
-    /// Files that have a background task, with the tenure of their partition.
-    pub(super) background_tasks: RefCell<BTreeSet<(Fid, u64)>>,
-    /// Limits concurrent background tasks. When a grace period ends, thousands of deleted files may
-    /// be due at once, and clients need the BFS too.
-    pub(super) background_permits: Semaphore,
     /// How long clients have to reclaim their opens, which is also the lease of a session.
     pub(super) grace: Duration,
 }
@@ -73,9 +67,6 @@ pub struct FileService {
 const START_BYTES_MAX: u64 = 1 << 20;
 /// The open reply omits them if the encoded fragment map exceeds this size, in bytes.
 const START_FRAGMENTS_BYTES_MAX: usize = 2 << 10;
-
-/// Maximum number of files that are finished in the background concurrently.
-const BACKGROUND_TASKS_MAX: u64 = 16;
 
 impl FileService {
     /// Creates the service with no known opens. `grace` is how long clients have to reclaim theirs.
@@ -87,6 +78,16 @@ impl FileService {
         let appends = Appends::new(ctx.clone(), records.clone());
         let advisory = AdvisoryLocks::new(ctx.clone(), records.clone(), opens.clone(), grace);
         let evictions = Evictions::new(ctx.clone(), records.clone(), opens.clone());
+        let removals = Rc::<Removals>::default();
+        let claim_table = Rc::<RefCell<ClaimTable>>::default();
+        let drops = Drops::new(
+            ctx.clone(),
+            records.clone(),
+            opens.clone(),
+            evictions.clone(),
+            removals.clone(),
+            claim_table.clone(),
+        );
         Rc::new(Self {
             ctx,
             opens,
@@ -94,15 +95,13 @@ impl FileService {
             records,
             appends,
             advisory,
-            claims: RefCell::default(),
+            claims: claim_table,
             evictions,
-            removals: Removals::default(),
+            removals,
             removal_turns: RemovalTurns::default(),
-            waiting_drops: WaitingDrops::default(),
+            drops,
             successors,
             overwritten,
-            background_tasks: RefCell::default(),
-            background_permits: Semaphore::new(BACKGROUND_TASKS_MAX),
             grace,
         })
     }
@@ -118,6 +117,14 @@ impl FileService {
         self.ctx.shared.process_wide.handovers.note_served(partition);
         self.evictions.begin_grace(is_here, self.ctx.shared.tick());
         self.opens.begin_grace(self.ctx.rt.now() + self.grace);
+    }
+
+    /// Resumes the truncates, drops and evictions that the previous primary left unfinished in
+    /// `partition`.
+    pub fn resume(&self, partition: &Rc<Partition>) {
+        self.evictions.start_sweep(partition);
+        self.records.start_size_recovery(partition);
+        self.drops.resume(partition);
     }
 
     /// Handles a request addressed to `partition`.
@@ -205,7 +212,7 @@ impl FileService {
                 }
                 Kind::FileRenamed => encode(&self.note_rename(&partition, &decode(body)?).await?),
                 Kind::FileRetain => {
-                    self.serve_retain(&partition, &decode(body)?).await?;
+                    self.drops.serve_retain(&partition, &decode(body)?).await?;
                     encode(&Done {})
                 }
                 Kind::FileRegions => {
@@ -220,7 +227,7 @@ impl FileService {
                 }
                 Kind::FileDrop => {
                     let message: FileDrop = decode(body)?;
-                    self.handle_last_unlink(&partition, &message).await?;
+                    self.drops.handle_last_unlink(&partition, &message).await?;
                     encode(&Done {})
                 }
                 Kind::SessionClose => {
@@ -652,7 +659,7 @@ impl FileService {
     ) {
         if record.rare().hidden && !self.opens.is_known(fid) {
             // This also waits out a grace period that another partition has started meanwhile.
-            self.finish_later(partition, fid);
+            self.drops.finish_later(partition, fid);
         } else {
             self.evictions.evict_after_close(partition, fid, record);
         }

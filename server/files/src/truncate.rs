@@ -100,7 +100,7 @@ impl FileService {
             {
                 // The intent is logged, so the truncate must complete even if the client does not
                 // retry.
-                self.finish_later(partition, fid);
+                self.drops.finish_later(partition, fid);
                 return Err(failure);
             }
             // If this fails, a sync in progress only moves the file's times again.
@@ -132,7 +132,7 @@ impl FileService {
             self.records
                 .finish_truncate(partition, fid)
                 .await
-                .inspect_err(|_| self.finish_later(partition, fid))
+                .inspect_err(|_| self.drops.finish_later(partition, fid))
         })
     }
 
@@ -152,6 +152,6 @@ impl FileService {
         let fence = FileChange::Fence { process: self.ctx.process() };
         self.records.change_within(partition, tenure, fid, fence).await?;
         let finished = self.records.finish_truncate(partition, fid).await;
-        finished.inspect_err(|_| self.finish_later(partition, fid))
+        finished.inspect_err(|_| self.drops.finish_later(partition, fid))
     }
 }

@@ -4,7 +4,6 @@
 use std::rc::Rc;
 
 use bb_partition::Partition;
-use bb_partition::file::FileRecord;
 use bb_proto::{Failure, Fid, SessionId};
 use bb_runtime::boxed;
 use futures_util::future::LocalBoxFuture;
@@ -55,25 +54,6 @@ impl FileService {
         fid: Fid,
         interrupt: impl AsyncFnOnce() -> Result<(), Failure> + 'a,
     ) -> LocalBoxFuture<'a, Result<(), Failure>> {
-        self.interrupt_and_drop(partition, fid, boxed(|| async move { interrupt().await }))
-    }
-
-    #[inline(never)]
-    fn interrupt_and_drop<'a>(
-        self: &'a Rc<Self>,
-        partition: &'a Rc<Partition>,
-        fid: Fid,
-        interrupt: LocalBoxFuture<'a, Result<(), Failure>>,
-    ) -> LocalBoxFuture<'a, Result<(), Failure>> {
-        boxed(|| async move {
-            let _lock = self.records.lock(fid).await;
-            let is_changing = |record: FileRecord| {
-                record.rare().sync.is_some() || record.rare().truncating.is_some()
-            };
-            if self.records.record(partition, fid).is_some_and(is_changing) {
-                interrupt.await?;
-            }
-            self.drop_file(partition, fid, true).await
-        })
+        self.drops.interrupt_and_drop(partition, fid, boxed(|| async move { interrupt().await }))
     }
 }

@@ -6,7 +6,7 @@
 //! findings are kept in memory only. A new primary repeats the checks.
 //!
 //! The same requests cover *retained* data, which stays for ten minutes: the clean data of a file that
-//! was deleted or emptied out of band, and the data of a [replaced](super::retention) file.
+//! was deleted or emptied out of band, and the data of a [replaced](crate::drops::retention) file.
 //!
 //! | module | purpose |
 //! |---|---|

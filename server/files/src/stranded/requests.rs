@@ -23,8 +23,8 @@ use super::StrandedService;
 use super::examine::{Candidate, Presence, Verdict, is_worth_checking};
 use super::viewer::Viewer;
 use crate::context::{hidden_name, to_failure};
+use crate::drops::retention::RETENTION_TIME;
 use crate::fid_of;
-use crate::retention::RETENTION_TIME;
 
 /// One list request reads this many records without yielding, and describes this many files.
 const PAGE_RECORDS: usize = 8_192;
@@ -249,7 +249,7 @@ impl StrandedService {
             return Err(no_changes());
         }
         if partition.file(fid).is_some_and(|record| record.rare().retention.is_some()) {
-            return self.files.release(partition, fid).await;
+            return self.files.drops.release(partition, fid).await;
         }
         if data.cause == Cause::Emptied {
             return self.purge_emptied(&file).await;
@@ -275,7 +275,7 @@ impl StrandedService {
         tracing::info!(%fid, %path, bytes, "discarded a stranded file on request");
         let dropped = self.finish_drop(partition, fid).await;
         if dropped.is_err() {
-            self.files.finish_later(partition, fid);
+            self.files.drops.finish_later(partition, fid);
         }
         dropped
     }

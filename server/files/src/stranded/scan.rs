@@ -22,8 +22,8 @@ use futures_util::future::LocalBoxFuture;
 use super::StrandedService;
 use super::examine::{Candidate, Verdict, has_unsynced_attributes, is_worth_checking};
 use super::findings::Tenure;
+use crate::drops::retention::RETENTION_TIME;
 use crate::external_change::IfEmptied;
-use crate::retention::RETENTION_TIME;
 
 /// A million files take 83 minutes.
 const CHECKS_PER_NODE: Rate = Rate::per_second(200);
@@ -246,7 +246,7 @@ impl StrandedService {
                 Verdict::Unknown(_) => pass.is_unsettled = true,
                 Verdict::Unchanged { bytes, duration } => {
                     let holds_data = bytes.fragments > 0;
-                    pass.is_unsettled |= holds_data && self.files.is_space_needed();
+                    pass.is_unsettled |= holds_data && self.files.drops.is_space_needed();
                     if let Err(failure) = self.release(file, holds_data, duration).await {
                         tracing::debug!(fid = %file.fid, %failure, "cannot purge a deleted file");
                     }
@@ -258,7 +258,7 @@ impl StrandedService {
 
     /// How long clean data stays recoverable. An automatic purge can drop it earlier.
     fn purge_delay(&self) -> Duration {
-        if self.files.is_space_needed() { PURGE_DELAY } else { RETENTION_TIME }
+        if self.files.drops.is_space_needed() { PURGE_DELAY } else { RETENTION_TIME }
     }
 
     /// Purges the former contents of an emptied file.

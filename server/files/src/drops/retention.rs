@@ -22,11 +22,11 @@ use bb_runtime::{Instant, boxed};
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{self, StreamExt};
 
-use super::records::is_storable;
-use super::service::FileService;
+use super::Drops;
+use crate::records::is_storable;
 
 /// How long data stays recoverable, unless its space is needed.
-pub(super) const RETENTION_TIME: Duration = Duration::from_secs(600);
+pub(crate) const RETENTION_TIME: Duration = Duration::from_secs(600);
 /// A name that is created again within this time after its removal counts as replaced.
 pub const REPLACEMENT_WAIT: Duration = Duration::from_secs(2);
 /// Drops that become due within this time share log writes.
@@ -72,8 +72,8 @@ impl WaitingDrops {
     }
 }
 
-impl FileService {
-    pub(super) async fn serve_retain(
+impl Drops {
+    pub(crate) async fn serve_retain(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
         request: &FileRetain,
@@ -139,6 +139,7 @@ impl FileService {
         owner: Option<FileOwner>,
         path: &[u8],
     ) -> Result<(), Failure> {
+        assert!(self.records.is_locked(fid), "a retention needs the file lock");
         let until = Tick(self.ctx.shared.tick().0 + RETENTION_TIME.as_secs());
         let path = if is_storable(path) { path } else { b"" };
         let retain =
@@ -271,7 +272,7 @@ impl FileService {
         self.waiting_drops.is_space_needed.set(is_needed);
     }
 
-    pub(super) const fn is_space_needed(&self) -> bool {
+    pub(crate) const fn is_space_needed(&self) -> bool {
         self.waiting_drops.is_space_needed.get()
     }
 }

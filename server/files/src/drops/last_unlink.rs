@@ -1,11 +1,10 @@
 //! Drops a file's buffered data after its last link is removed.
 //!
 //! The data is dropped only when no client has the file open and there is positive evidence that
-//! the file has no other name. `ESTALE` alone is none. See invariants 8 (namespace operations) and 11 (BFS identity). This module also resumes
-//! unfinished drops and truncates after a restart or failover.
+//! the file has no other name. `ESTALE` alone is none. See invariants 8 (namespace operations) and
+//! 11 (BFS identity).
 
 use std::rc::Rc;
-use std::time::Duration;
 
 use bb_bfs::{BfsError, confirmed};
 use bb_mutants::Mutant;
@@ -14,17 +13,13 @@ use bb_partition::region::mutation::{RegionId, RegionMutation};
 use bb_partition::{Mutation, Partition};
 use bb_proto::meta::{BfsHandle, FileDrop, RegionName};
 use bb_proto::{Code, Failure, Fid, Kind, RegionIndex, ServiceClass};
+use bb_runtime::boxed;
+use futures_util::future::LocalBoxFuture;
 
-use super::context::{hidden_name, to_failure};
-use super::records::check_tenure;
+use super::Drops;
 use super::retention::{REPLACEMENT_WAIT, may_retain};
-use super::service::FileService;
-
-/// Interval between background retries.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// For a file that cannot be reached on the BFS, the interval doubles up to this limit. The file may
-/// have been deleted out of band, and then no retry ever succeeds.
-const UNREACHABLE_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(32);
+use crate::context::{hidden_name, to_failure};
+use crate::records::check_tenure;
 
 /// The links that a file has on the BFS.
 enum Links {
@@ -38,8 +33,8 @@ enum Links {
     Other,
 }
 
-impl FileService {
-    pub(super) async fn handle_last_unlink(
+impl Drops {
+    pub(crate) async fn handle_last_unlink(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
         request: &FileDrop,
@@ -129,6 +124,7 @@ impl FileService {
         fid: Fid,
         last_link: bool,
     ) -> Result<(), Failure> {
+        assert!(self.records.is_locked(fid), "a drop needs the file lock");
         let Some(record) = self.records.record(partition, fid) else { return Ok(()) };
         let rare = record.rare();
         let is_in_tree = record.key.tree().is_some();
@@ -254,106 +250,22 @@ impl FileService {
         Ok(())
     }
 
-    /// Completes a file's unfinished truncate or drop in the background. If this node's tenure
-    /// ends, the next primary takes over the work.
-    pub(super) fn finish_later(self: &Rc<Self>, partition: &Rc<Partition>, fid: Fid) {
-        let Some(tenure) = partition.tenure() else { return };
-        if !self.background_tasks.borrow_mut().insert((fid, tenure)) {
-            return;
-        }
-        let (this, partition) = (self.clone(), partition.clone());
-        self.ctx.rt.spawn(async move {
-            let mut interval = RETRY_INTERVAL;
-            loop {
-                // The grace period restarts whenever this node takes over a partition. A truncate
-                // may need finishing meanwhile, so poll.
-                if this.waits_for_grace(&partition, fid) {
-                    this.ctx.rt.sleep(RETRY_INTERVAL).await;
-                    continue;
-                }
-                let permit = this.background_permits.acquire(1).await;
-                if this.waits_for_grace(&partition, fid) {
-                    continue;
-                }
-                // A truncate can wait for hours for the sync of a server that is not fenced.
-                let record = this.records.record(&partition, fid);
-                let permit =
-                    record.is_none_or(|it| it.rare().truncating.is_none()).then_some(permit);
-                let Err(failure) = this.finish(&partition, tenure, fid).await else { break };
-                drop(permit);
-                if failure.kind() != Code::Busy {
-                    tracing::warn!(%fid, %failure, "cannot finish a truncate or drop; will retry");
-                }
-                this.ctx.rt.sleep(interval).await;
-                interval = match failure.kind() {
-                    Code::StaleFile => (interval * 2).min(UNREACHABLE_RETRY_INTERVAL_MAX),
-                    _ => RETRY_INTERVAL,
-                };
-            }
-            this.background_tasks.borrow_mut().remove(&(fid, tenure));
-        });
-    }
-
-    /// True if the file is unlinked, clients may still reclaim their opens of it, and no other work
-    /// is pending. A pending truncate must not wait for the grace period, because clients wait for
-    /// it.
-    fn waits_for_grace(&self, partition: &Partition, fid: Fid) -> bool {
-        let only_hidden = |record: FileRecord| {
-            let rare = record.rare();
-            rare.hidden && !rare.dropping && rare.truncating.is_none()
-        };
-        self.opens.is_in_grace(fid, self.ctx.rt.now())
-            && self.records.record(partition, fid).is_some_and(only_hidden)
-    }
-
-    /// Makes one attempt. An unlinked file that is still open is left to its last close.
-    async fn finish(
-        self: &Rc<Self>,
-        partition: &Rc<Partition>,
-        tenure: u64,
+    #[inline(never)]
+    pub(crate) fn interrupt_and_drop<'a>(
+        self: &'a Rc<Self>,
+        partition: &'a Rc<Partition>,
         fid: Fid,
-    ) -> Result<(), Failure> {
-        let _lock = self.records.lock(fid).await;
-        if partition.tenure() != Some(tenure) {
-            return Ok(());
-        }
-        let Some(record) = self.records.record(partition, fid) else { return Ok(()) };
-        if !record.rare().dropping {
-            self.records.finish_truncate(partition, fid).await?;
-        }
-        let rare = record.rare();
-        if rare.dropping {
-            return self.drop_file(partition, fid, false).await;
-        }
-        if !rare.hidden || self.opens.is_known(fid) {
-            return Ok(());
-        }
-        if self.opens.is_open(fid, self.ctx.rt.now()) {
-            // A grace period began while this task waited for the file lock. No close will trigger
-            // the drop, so retry.
-            return Err(Failure::new(
-                Code::Busy,
-                "clients may still reclaim their opens of the file",
-            ));
-        }
-        self.drop_file(partition, fid, false).await
-    }
-
-    /// Resumes the truncates, drops and evictions that the previous primary left unfinished in
-    /// `partition`.
-    pub fn resume(self: &Rc<Self>, partition: &Rc<Partition>) {
-        self.evictions.start_sweep(partition);
-        self.records.start_size_recovery(partition);
-        let unfinished: Vec<Fid> = {
-            let state = partition.state();
-            let files = state.files.iter().filter(|(_, record)| {
-                let rare = record.rare();
-                rare.truncating.is_some() || rare.hidden || rare.dropping
-            });
-            files.map(|(fid, _)| fid).collect()
-        };
-        for fid in unfinished {
-            self.finish_later(partition, fid);
-        }
+        interrupt: LocalBoxFuture<'a, Result<(), Failure>>,
+    ) -> LocalBoxFuture<'a, Result<(), Failure>> {
+        boxed(|| async move {
+            let _lock = self.records.lock(fid).await;
+            let is_changing = |record: FileRecord| {
+                record.rare().sync.is_some() || record.rare().truncating.is_some()
+            };
+            if self.records.record(partition, fid).is_some_and(is_changing) {
+                interrupt.await?;
+            }
+            self.drop_file(partition, fid, true).await
+        })
     }
 }
