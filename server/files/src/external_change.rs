@@ -139,7 +139,7 @@ impl FileService {
         let revalidation = self.ctx.revalidation(&record, &found);
         let purge = async || {
             self.records.purge(&record, fid).await?;
-            self.recall_holders(fid);
+            self.claims.recall_holders(fid);
             for change in revalidation {
                 self.records.change_within(partition, tenure, fid, change).await?;
             }
@@ -180,7 +180,7 @@ impl FileService {
         change: FileChange,
     ) -> Result<(), Failure> {
         let logged = self.records.change_within(partition, tenure, fid, change).await;
-        self.recall_holders(fid);
+        self.claims.recall_holders(fid);
         logged.map(drop)
     }
 

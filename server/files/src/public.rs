@@ -7,11 +7,12 @@ use bb_partition::file::record::{FileRecord, HandleKey};
 use bb_partition::size_limit::SizeLimit;
 use bb_partition::{Partition, PartitionHost};
 use bb_proto::meta::{BfsHandle, ByteCounts, FileOwner, FileState};
-use bb_proto::{Failure, Fid, TruncateEpoch};
+use bb_proto::{ConfigNumber, Failure, Fid, NodeId, TruncateEpoch};
 use bb_transport::{Incoming, Response};
 use futures_util::future::LocalBoxFuture;
 
 use super::FileService;
+use super::claims::SuccessorStops;
 use super::eviction::FileHold;
 use super::opens::FileLock;
 
@@ -169,5 +170,20 @@ impl FileService {
     /// Tells the service whether the buffer is nearly full although no automatic purge runs.
     pub fn set_space_needed(&self, is_needed: bool) {
         self.drops.set_space_needed(is_needed);
+    }
+
+    /// Sends the holders of a drained partition to `successor`.
+    pub async fn hand_over_claims(
+        &self,
+        partition: &Partition,
+        config: ConfigNumber,
+        successor: NodeId,
+    ) -> Result<(), SuccessorStops> {
+        self.claims.hand_over_claims(partition, config, successor).await
+    }
+
+    /// Keeps the holders of a partition for the takeover that follows.
+    pub fn serve_claim_handover(&self, request: &Incoming) -> Result<Response, Failure> {
+        self.claims.serve_claim_handover(request)
     }
 }

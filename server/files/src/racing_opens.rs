@@ -70,7 +70,7 @@ impl FileService {
     /// # Errors
     /// `StaleFile` if the file is gone. The open has then ended.
     pub(super) async fn await_removal(
-        self: &Rc<Self>,
+        &self,
         partition: &Rc<Partition>,
         handle: &FileHandle,
         began: Instant,

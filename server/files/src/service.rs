@@ -27,7 +27,7 @@ use bb_transport::{Incoming, Peer, Response, Role};
 use futures_util::future::{LocalBoxFuture, join};
 
 use super::append::Appends;
-use super::claims::ClaimTable;
+use super::claims::{ClaimTable, Claims};
 use super::context::{FileContext, fid_of};
 use super::dir_sync::DirSync;
 use super::drops::Drops;
@@ -52,7 +52,7 @@ pub struct FileService {
     pub(super) records: Rc<Records>,
     pub(super) appends: Appends,
     advisory: AdvisoryLocks,
-    pub(super) claims: Rc<RefCell<ClaimTable>>,
+    pub(super) claims: Rc<Claims>,
     pub(super) evictions: Rc<Evictions>,
     pub(super) removals: Rc<Removals>,
     removal_turns: RemovalTurns,
@@ -88,6 +88,16 @@ impl FileService {
             removals.clone(),
             claim_table.clone(),
         );
+        let claims = Claims::new(
+            ctx.clone(),
+            records.clone(),
+            opens.clone(),
+            evictions.clone(),
+            drops.clone(),
+            overwritten.clone(),
+            claim_table,
+            grace,
+        );
         Rc::new(Self {
             ctx,
             opens,
@@ -95,7 +105,7 @@ impl FileService {
             records,
             appends,
             advisory,
-            claims: claim_table,
+            claims,
             evictions,
             removals,
             removal_turns: RemovalTurns::default(),
@@ -113,7 +123,7 @@ impl FileService {
         let is_here = |fid| self.ctx.partition_of(fid, RegionIndex(0)) == partition;
         self.opens.remove_files(is_here);
         self.advisory.begin_grace(partition, is_here, self.ctx.rt.now());
-        self.begin_claim_grace(served, is_here);
+        self.claims.begin_grace(served, is_here);
         self.ctx.shared.process_wide.handovers.note_served(partition);
         self.evictions.begin_grace(is_here, self.ctx.shared.tick());
         self.opens.begin_grace(self.ctx.rt.now() + self.grace);
@@ -202,13 +212,15 @@ impl FileService {
                 Kind::TestLock => {
                     encode(&self.advisory.test_lock(&partition, peer, &decode(body)?).await?)
                 }
-                Kind::Claim => encode(&self.serve_claim(&partition, peer, &decode(body)?)?),
+                Kind::Claim => {
+                    encode(&self.claims.serve_claim(&partition, peer, &decode(body)?)?)
+                }
                 Kind::ClaimWatch => {
-                    encode(&self.serve_claim_watch(&partition, peer, &decode(body)?).await?)
+                    encode(&self.claims.serve_claim_watch(&partition, peer, &decode(body)?).await?)
                 }
                 Kind::FileChanges => encode(&Done {}),
                 Kind::ReadersWatch => {
-                    encode(&self.serve_readers_watch(peer, &decode(body)?).await?)
+                    encode(&self.claims.serve_readers_watch(peer, &decode(body)?).await?)
                 }
                 Kind::FileRenamed => encode(&self.note_rename(&partition, &decode(body)?).await?),
                 Kind::FileRetain => {
@@ -252,7 +264,7 @@ impl FileService {
     /// The commit handler's error.
     #[inline(never)]
     pub fn commit<'a>(
-        self: &'a Rc<Self>,
+        &'a self,
         host: &'a Rc<PartitionHost>,
         request: Incoming,
     ) -> LocalBoxFuture<'a, Result<Response, Failure>> {
@@ -275,11 +287,7 @@ impl FileService {
                 );
                 return Ok(response);
             }
-            self.opens.remove(fid, open_id);
-            self.claims.borrow_mut().end_writer(fid, open_id);
-            if let Some(record) = self.records.record(&partition, fid) {
-                self.after_close(&partition, fid, &record);
-            }
+            self.close(&partition, fid, open_id);
             Ok(Response::body(Commit::OPEN_ENDED.to_vec()))
         })
     }
@@ -297,7 +305,7 @@ impl FileService {
 
     /// Registers an open of a file, on the primary of the file's partition.
     pub async fn open(
-        self: &Rc<Self>,
+        &self,
         partition: &Rc<Partition>,
         request: FileOpen,
     ) -> Result<FileHandle, Failure> {
@@ -313,7 +321,7 @@ impl FileService {
         let holds_writers = request.is_ahead && self.cacheable(partition, fid).is_cacheable;
         self.register_open(fid, &request, &record, holds_writers)?;
         drop(lock);
-        if self.await_holders_at_open(partition, &request).await? {
+        if self.claims.await_holders_at_open(partition, &request).await? {
             record = self.records.record(partition, fid).ok_or_else(stale)?;
         }
         if let Some(owner) = request.file_owner.filter(|_| is_writer) {
@@ -323,7 +331,7 @@ impl FileService {
                 OwnedPath { uid: owner.uid, path: &request.path },
             );
         }
-        let claim_stamp = self.claim_at_open(partition, &request, &record);
+        let claim_stamp = self.claims.claim_at_open(partition, &request, &record);
         let mut handle =
             FileHandle { claim_stamp, ..self.open_reply(partition, fid, request, &record) };
         if is_writer {
@@ -361,7 +369,7 @@ impl FileService {
     /// Creates the record of a file that is being opened, or brings it up to date. The caller holds
     /// the file lock.
     async fn prepare_record(
-        self: &Rc<Self>,
+        &self,
         partition: &Rc<Partition>,
         fid: Fid,
         request: &FileOpen,
@@ -465,7 +473,7 @@ impl FileService {
         if request.is_new {
             let now = self.ctx.rt.now();
             self.opens.note_created(fid, now);
-            self.claims.borrow_mut().note_created(partition.id(), fid, now);
+            self.claims.note_created(partition.id(), fid, now);
         }
         // Do not wait for the log. Later changes to the file are logged after this one, and if the
         // record is lost, the client opens the file again.
@@ -593,7 +601,7 @@ impl FileService {
     /// Handles a size update or a close: raises size and mtime, makes the directory entry durable,
     /// reserves an append range and ends the open, each as requested.
     async fn update_size(
-        self: &Rc<Self>,
+        &self,
         partition: &Rc<Partition>,
         peer: &Peer,
         request: FileSize,
@@ -609,7 +617,7 @@ impl FileService {
         }
         let Some(record) = self.records.record(partition, fid) else {
             self.opens.remove(fid, request.open_id);
-            self.end_holder_at_close(&capability, request.ends_holder);
+            self.claims.end_holder_at_close(&capability, request.ends_holder);
             let nothing_left = close && !request.durable_name;
             return if nothing_left { Ok(FileState::default()) } else { Err(stale()) };
         };
@@ -619,7 +627,7 @@ impl FileService {
             if !self.opens.add(fid, request.open_id, open) {
                 return Err(session_ended());
             }
-            self.note_writer(fid, capability.rights);
+            self.claims.note_writer(fid, capability.rights);
         }
         self.records.size_limit(&record).check(request.size)?;
         if request.size > record.size && request.epoch == record.epoch.0 || request.append > 0 {
@@ -644,19 +652,14 @@ impl FileService {
         let record = self.records.record(partition, fid).ok_or_else(stale)?;
         if close {
             self.opens.remove(fid, request.open_id);
-            self.end_holder_at_close(&capability, request.ends_holder);
+            self.claims.end_holder_at_close(&capability, request.ends_holder);
             self.after_close(partition, fid, &record);
         }
         Ok(FileState { append_at, ..self.records.state(fid, &record) })
     }
 
     /// Cleans up after a close: drops an unlinked file, or evicts one without buffered data.
-    pub(super) fn after_close(
-        self: &Rc<Self>,
-        partition: &Rc<Partition>,
-        fid: Fid,
-        record: &FileRecord,
-    ) {
+    pub(super) fn after_close(&self, partition: &Rc<Partition>, fid: Fid, record: &FileRecord) {
         if record.rare().hidden && !self.opens.is_known(fid) {
             // This also waits out a grace period that another partition has started meanwhile.
             self.drops.finish_later(partition, fid);
@@ -695,7 +698,7 @@ impl FileService {
     /// # Errors
     /// [`Code::Denied`] if the peer is not a server, or a decode error.
     pub fn end_session_here<'a>(
-        self: &'a Rc<Self>,
+        &'a self,
         served: impl Iterator<Item = Rc<Partition>> + 'a,
         request: &'a Incoming,
     ) -> LocalBoxFuture<'a, Result<Response, Failure>> {
@@ -704,7 +707,7 @@ impl FileService {
 
     #[inline(never)]
     fn serve_session_end<'a>(
-        self: &'a Rc<Self>,
+        &'a self,
         served: Box<dyn Iterator<Item = Rc<Partition>> + 'a>,
         request: &'a Incoming,
     ) -> LocalBoxFuture<'a, Result<Response, Failure>> {
@@ -721,18 +724,14 @@ impl FileService {
     /// Ends a session's opens. The client can no longer report how far it wrote, so each written
     /// file's size is raised to the highest byte in its regions. See invariant 8 (namespace
     /// operations).
-    async fn end_session(
-        self: &Rc<Self>,
-        served: &BTreeMap<PartitionId, Rc<Partition>>,
-        session: SessionId,
-    ) {
+    async fn end_session(&self, served: &BTreeMap<PartitionId, Rc<Partition>>, session: SessionId) {
         let at = |fid| served.get(&self.ctx.partition_of(fid, RegionIndex(0)));
         let ended = self.opens.end_session(session, self.ctx.rt.now(), |fid| at(fid).is_some());
         for (fid, wrote) in ended {
             let Some(partition) = at(fid) else { continue };
             if wrote {
                 self.records.recover_size(partition, fid).await;
-                self.recall_readers(fid);
+                self.claims.recall_readers(fid);
             }
             if let Some(record) = self.records.record(partition, fid) {
                 self.after_close(partition, fid, &record);
@@ -744,7 +743,7 @@ impl FileService {
 
     /// Decides the open of a quarantined file that has a record. The caller holds the file lock.
     pub(super) async fn admit(
-        self: &Rc<Self>,
+        &self,
         partition: &Rc<Partition>,
         request: &FileOpen,
     ) -> Result<(), Failure> {

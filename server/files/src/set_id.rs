@@ -21,7 +21,7 @@ use super::service::FileService;
 impl FileService {
     /// Runs the step that another server requests.
     pub(super) async fn serve_set_id(
-        self: &Rc<Self>,
+        &self,
         partition: &Rc<Partition>,
         fid: Fid,
         step: SetIdStep,
@@ -30,14 +30,14 @@ impl FileService {
             SetIdStep::None => {}
             SetIdStep::BeforeCommit => self.clear_set_id(partition, fid).await?,
             // A write that has returned before the chmod must not clear the bits after it.
-            SetIdStep::BeforeChmod => self.collect_writes(fid, SessionId(0)).await,
+            SetIdStep::BeforeChmod => self.claims.collect_writes(fid, SessionId(0)).await,
             SetIdStep::AfterChmod => {
                 let tenure = partition.tenure();
                 let _lock = self.records.lock(fid).await;
                 check_tenure(partition, tenure)?;
                 // An open in flight may have seen the old mode. It must look again.
                 self.evictions.note_drop(fid, self.ctx.shared.tick());
-                self.begin_epoch(partition, tenure, fid).await?;
+                self.claims.begin_epoch(partition, tenure, fid).await?;
             }
         }
         Ok(())
@@ -45,14 +45,14 @@ impl FileService {
 
     /// Makes the record show that the file may have the bits. The caller holds the file lock.
     pub(super) async fn note_set_id(
-        self: &Rc<Self>,
+        &self,
         partition: &Rc<Partition>,
         fid: Fid,
     ) -> Result<(), Failure> {
         if self.records.record(partition, fid).is_none_or(|record| record.may_be_set_id()) {
             return Ok(());
         }
-        self.begin_epoch(partition, partition.tenure(), fid).await
+        self.claims.begin_epoch(partition, partition.tenure(), fid).await
     }
 
     /// Clears the bits before the holder of `capability` changes the file's size.

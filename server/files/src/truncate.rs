@@ -18,14 +18,18 @@ use super::service::FileService;
 
 impl FileService {
     pub(super) async fn truncate(
-        self: &Rc<Self>,
+        &self,
         partition: &Rc<Partition>,
         peer: &Peer,
         request: &FileTruncate,
     ) -> Result<FileState, Failure> {
         let capability = Capability::from(&request.capability);
         check_capability(&self.ctx.shared, &capability, Rights::WRITE, peer)?;
-        match self.exclude_holders(partition, capability.fid, SessionId(request.session)).await {
+        match self
+            .claims
+            .exclude_holders(partition, capability.fid, SessionId(request.session))
+            .await
+        {
             Ok(_exclusion) => {
                 self.apply_truncate(partition, request, ClientSequence(request.sequence)).await
             }
@@ -39,7 +43,7 @@ impl FileService {
     /// Applies a truncate to the committed data while the request still waits for earlier writes,
     /// because those may need the space. The request itself then removes them too.
     pub(super) async fn truncate_ahead(
-        self: &Rc<Self>,
+        &self,
         partition: &Rc<Partition>,
         peer: &Peer,
         request: &FileTruncate,
@@ -49,7 +53,7 @@ impl FileService {
         let fid = capability.fid;
         let record = self.records.record(partition, fid).ok_or_else(stale)?;
         // Space does not help a stopped holder, and the caller may give up before it continues.
-        if self.may_have_silent_holder(partition, fid) {
+        if self.claims.may_have_silent_holder(partition, fid) {
             return Ok(self.records.state(fid, &record));
         }
         // No session reaches these numbers, so the request is not mistaken for a retry.
@@ -59,7 +63,7 @@ impl FileService {
     /// Logs a truncate under the number `logged_as` and completes it, unless the record shows that
     /// the request has been applied. The caller has checked the capability.
     async fn apply_truncate(
-        self: &Rc<Self>,
+        &self,
         partition: &Rc<Partition>,
         request: &FileTruncate,
         logged_as: ClientSequence,
@@ -115,7 +119,7 @@ impl FileService {
     /// caller holds the file lock.
     #[inline(never)]
     pub fn reset_size<'a>(
-        self: &'a Rc<Self>,
+        &'a self,
         partition: &'a Rc<Partition>,
         tenure: Option<u64>,
         fid: Fid,
@@ -128,30 +132,11 @@ impl FileService {
             let (session, process) = (Truncate::RESET, self.ctx.process());
             let begin = FileChange::TruncateBegin { size, session, sequence, process };
             self.records.change_within(partition, tenure, fid, begin).await?;
-            self.recall_holders(fid);
+            self.claims.recall_holders(fid);
             self.records
                 .finish_truncate(partition, fid)
                 .await
                 .inspect_err(|_| self.drops.finish_later(partition, fid))
         })
-    }
-
-    /// Runs a fence: a truncate that removes nothing. The caller holds the file lock.
-    pub(super) async fn begin_epoch(
-        self: &Rc<Self>,
-        partition: &Rc<Partition>,
-        tenure: Option<u64>,
-        fid: Fid,
-    ) -> Result<(), Failure> {
-        assert!(self.records.is_locked(fid), "a fence needs the file lock");
-        self.records.finish_truncate(partition, fid).await?;
-        // Without a record, no commit succeeds before an open has made one in a new epoch.
-        if self.records.live_record(partition, fid).is_none() {
-            return Ok(());
-        }
-        let fence = FileChange::Fence { process: self.ctx.process() };
-        self.records.change_within(partition, tenure, fid, fence).await?;
-        let finished = self.records.finish_truncate(partition, fid).await;
-        finished.inspect_err(|_| self.drops.finish_later(partition, fid))
     }
 }

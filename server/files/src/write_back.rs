@@ -23,9 +23,9 @@ impl FileService {
     }
 
     /// Ends an open that has nothing to report.
-    pub fn close(self: &Rc<Self>, partition: &Rc<Partition>, fid: Fid, open_id: u64) {
+    pub fn close(&self, partition: &Rc<Partition>, fid: Fid, open_id: u64) {
         self.opens.remove(fid, open_id);
-        self.claims.borrow_mut().end_writer(fid, open_id);
+        self.claims.end_writer(fid, open_id);
         if let Some(record) = self.records.record(partition, fid) {
             self.after_close(partition, fid, &record);
         }
@@ -49,7 +49,7 @@ impl FileService {
     /// Drops a file's record and data. `interrupt` runs first if a change of the backing file has
     /// begun, because its end will not be recorded.
     pub fn discard<'a>(
-        self: &'a Rc<Self>,
+        &'a self,
         partition: &'a Rc<Partition>,
         fid: Fid,
         interrupt: impl AsyncFnOnce() -> Result<(), Failure> + 'a,

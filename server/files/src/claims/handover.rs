@@ -10,7 +10,7 @@ use bb_proto::meta::{CLAIM_RANGES_MAX, ClaimHandover, Done, decode, encode};
 use bb_proto::{Code, ConfigNumber, Failure, Kind, NodeId, PartitionId, RegionIndex, ServiceClass};
 use bb_transport::{CallError, Incoming, Outgoing, Response};
 
-use crate::service::FileService;
+use super::Claims;
 
 /// The partition serves no request meanwhile.
 const SEND_TIMEOUT: Duration = Duration::from_millis(250);
@@ -21,7 +21,7 @@ const SUCCESSOR_STOPS: u64 = 1;
 #[derive(Debug)]
 pub struct SuccessorStops;
 
-impl FileService {
+impl Claims {
     /// Sends the holders of a drained partition to `successor`. The partition grants no further
     /// claim in `config`, unless this fails.
     ///
@@ -35,7 +35,7 @@ impl FileService {
     ) -> Result<(), SuccessorStops> {
         let id = partition.id();
         let is_here = |fid| self.ctx.partition_of(fid, RegionIndex(0)) == id;
-        let list = self.claims.borrow().handover_of(id, config, is_here, self.ctx.rt.now());
+        let list = self.table.borrow().handover_of(id, config, is_here, self.ctx.rt.now());
         let Some(list) = list.filter(|list| list.holders.len() <= CLAIM_RANGES_MAX) else {
             return Ok(());
         };
@@ -72,11 +72,11 @@ impl FileService {
         }
         if !self.ctx.shared.process_wide.handovers.accept(id, ConfigNumber(handover.config)) {
             // The sender will grant further claims, so an earlier copy of its list must not count.
-            self.claims.borrow_mut().forget_handover(id);
+            self.table.borrow_mut().forget_handover(id);
             let refusal = Failure::new(Code::Busy, "the server is shutting down");
             return Err(refusal.with_value(SUCCESSOR_STOPS));
         }
-        self.claims.borrow_mut().note_handover(id, handover);
+        self.table.borrow_mut().note_handover(id, handover);
         Ok(Response::body(encode(&Done {})))
     }
 }

@@ -14,11 +14,10 @@ use bb_runtime::Instant;
 use bb_transport::Peer;
 use futures_util::future::select_all;
 
-use super::HolderId;
 use super::file::{FileClaims, GRACE};
 use super::holder::Holder;
 use super::table::ClaimTable;
-use crate::service::FileService;
+use super::{Claims, HolderId};
 
 /// Readers pause for this many times the delay that they have caused a writer. It also loses time
 /// that the primary does not see, and should keep four fifths of its rate.
@@ -101,7 +100,7 @@ fn if_unchanged<T>(
     (is_known && holder.recalled.is_empty()).then(|| visit(holder))
 }
 
-impl FileService {
+impl Claims {
     pub(crate) async fn serve_readers_watch(
         &self,
         peer: &Peer,
@@ -112,7 +111,7 @@ impl FileService {
         }
         let now = self.ctx.rt.now();
         let renew = |watched| {
-            if_unchanged(&mut self.claims.borrow_mut(), watched, |holder| {
+            if_unchanged(&mut self.table.borrow_mut(), watched, |holder| {
                 holder.note_request(peer, now);
                 holder.news.notified()
             })
@@ -123,7 +122,7 @@ impl FileService {
             // The reply renews the claims, with or without news.
             let _ = self.ctx.rt.timeout(wait, select_all(news)).await;
         }
-        let mut table = self.claims.borrow_mut();
+        let mut table = self.table.borrow_mut();
         // A holder may have released its recalled bytes meanwhile, by a request that renewed it.
         let is_renewed = |watched| if_unchanged(&mut table, watched, |_| ()).is_some();
         Ok(ReadersWatchReply { is_renewed: request.holders.iter().map(is_renewed).collect() })
@@ -131,12 +130,12 @@ impl FileService {
 
     /// Makes the readers of a file drop their caches, after a change that no claim has covered.
     pub(crate) fn recall_readers(&self, fid: Fid) {
-        self.claims.borrow_mut().change_existing(fid, FileClaims::recall_shared);
+        self.table.borrow_mut().change_existing(fid, FileClaims::recall_shared);
     }
 
     /// The same for all holders, after the file has changed on the backing file system.
     pub(crate) fn recall_holders(&self, fid: Fid) {
-        self.claims.borrow_mut().change_existing(fid, FileClaims::recall_holders);
+        self.table.borrow_mut().change_existing(fid, FileClaims::recall_holders);
     }
 
     /// Describes one of these silent writers that is still connected, and logs it once.
@@ -148,7 +147,7 @@ impl FileService {
         let now = self.ctx.rt.now();
         let mut stopped = None;
         for id in silent {
-            let mut table = self.claims.borrow_mut();
+            let mut table = self.table.borrow_mut();
             let Some(holder) = table.holder(fid, *id) else { continue };
             if holder.inquired_at.is_none_or(|at| now.since(at) >= INQUIRY_INTERVAL) {
                 holder.inquired_at = Some(now);
@@ -174,7 +173,7 @@ impl FileService {
     /// Records the client of a holder.
     async fn inquire(self: Rc<Self>, fid: Fid, id: HolderId, session: SessionId) {
         let reply = self.client_of(session).await;
-        if let Some(holder) = self.claims.borrow_mut().holder(fid, id) {
+        if let Some(holder) = self.table.borrow_mut().holder(fid, id) {
             holder.client = Some(reply);
         }
     }

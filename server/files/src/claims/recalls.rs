@@ -1,20 +1,22 @@
 //! The recalls that the primary needs for itself, and the fence that precedes a break.
 
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bb_mutants::Mutant;
 use bb_partition::Partition;
+use bb_partition::file::FileChange;
 use bb_proto::meta::{CLAIM_SILENCE, CLAIM_TERM, ClaimMode, FileOpen, WHOLE_FILE};
 use bb_proto::{Code, Failure, Fid, RegionIndex, Rights, SessionId};
 use bb_runtime::{Backoff, Instant};
 
-use super::HolderId;
 use super::file::{Effects, FileClaims, Need};
 use super::holder::Holder;
 use super::requests::writes_unclaimed;
+use super::table::ClaimTable;
+use super::{Claims, HolderId};
 use crate::records::check_tenure;
-use crate::service::FileService;
 
 /// The longest wait for holders within one request. Its sender then repeats it.
 const WAIT_MAX: Duration = Duration::from_secs(5);
@@ -41,17 +43,17 @@ enum Recaller {
 
 /// Keeps a file from new claims until it is dropped.
 pub(crate) struct Exclusion<'a> {
-    service: &'a FileService,
+    table: &'a RefCell<ClaimTable>,
     fid: Fid,
 }
 
 impl Drop for Exclusion<'_> {
     fn drop(&mut self) {
-        self.service.claims.borrow_mut().end_exclusion(self.fid);
+        self.table.borrow_mut().end_exclusion(self.fid);
     }
 }
 
-impl FileService {
+impl Claims {
     /// Takes the whole file from all holders but those of the truncating session, which has
     /// committed its own data. The caller must not hold the file lock, which holders may need.
     pub(crate) async fn exclude_holders<'a>(
@@ -60,13 +62,13 @@ impl FileService {
         fid: Fid,
         truncater: SessionId,
     ) -> Result<Exclusion<'a>, Failure> {
-        self.claims.borrow_mut().begin_exclusion(fid);
-        let exclusion = Exclusion { service: self, fid };
+        self.table.borrow_mut().begin_exclusion(fid);
+        let exclusion = Exclusion { table: &self.table, fid };
         if !Mutant::TruncateUnderClaims.is_active() {
-            self.claims.borrow_mut().enter_unknown_holders(partition.id(), fid);
+            self.table.borrow_mut().enter_unknown_holders(partition.id(), fid);
             let is_clear = || {
                 self.recall_all(partition, fid, Recaller::Truncate(truncater))
-                    && !self.claims.borrow().is_in_grace(partition.id(), fid, self.ctx.rt.now())
+                    && !self.table.borrow().is_in_grace(partition.id(), fid, self.ctx.rt.now())
             };
             self.await_holders(WAIT_MAX, is_clear).await?;
         }
@@ -76,7 +78,7 @@ impl FileService {
     /// True if a holder of the file has missed its renewal, or may have yet to reclaim.
     pub(crate) fn may_have_silent_holder(&self, partition: &Partition, fid: Fid) -> bool {
         let now = self.ctx.rt.now();
-        let table = self.claims.borrow();
+        let table = self.table.borrow();
         let is_silent =
             |holder: &Holder| holder.is_absent() || now.since(holder.seen_at) >= RENEWAL_GAP_MAX;
         table.is_in_grace(partition.id(), fid, now)
@@ -86,10 +88,10 @@ impl FileService {
     /// Makes a file's holders strict, if an open with these rights writes without claims. Returns
     /// the ticket of the claims that they must first release.
     pub(crate) fn note_writer(&self, fid: Fid, rights: Rights) -> Option<u64> {
-        if !writes_unclaimed(rights) || self.claims.borrow().get(fid).is_none() {
+        if !writes_unclaimed(rights) || self.table.borrow().get(fid).is_none() {
             return None;
         }
-        Some(self.claims.borrow_mut().change(fid, |file| {
+        Some(self.table.borrow_mut().change(fid, |file| {
             file.make_strict();
             file.ticket()
         }))
@@ -104,15 +106,15 @@ impl FileService {
         let fid = Fid::from(open.fid);
         let rights = Rights(open.rights);
         if writes_unclaimed(rights) {
-            self.claims.borrow_mut().enter_unknown_holders(partition.id(), fid);
+            self.table.borrow_mut().enter_unknown_holders(partition.id(), fid);
         }
         if let Some(ticket) = self.note_writer(fid, rights) {
             Box::pin(self.await_claims(partition, fid, ticket)).await?;
-        } else if !self.claims.borrow().get(fid).is_some_and(FileClaims::has_writer) {
+        } else if !self.table.borrow().get(fid).is_some_and(FileClaims::has_writer) {
             return Ok(false);
         } else if rights.allows(Rights::WRITE) {
             let writer = SessionId(open.session);
-            self.claims.borrow_mut().change(fid, |file| file.recall_unused(writer));
+            self.table.borrow_mut().change(fid, |file| file.recall_unused(writer));
             return Ok(false);
         } else {
             Box::pin(self.collect_writes(fid, SessionId(open.session))).await;
@@ -135,7 +137,7 @@ impl FileService {
     /// libraries pass a barrier before they close a file, and programs then open it for reading.
     /// Such an open breaks no claim, and goes ahead without the data of a slow holder.
     pub(crate) async fn collect_writes(&self, fid: Fid, reader: SessionId) {
-        let Some(before) = self.claims.borrow().get(fid).map(FileClaims::ticket) else { return };
+        let Some(before) = self.table.borrow().get(fid).map(FileClaims::ticket) else { return };
         let need = Need {
             mode: ClaimMode::Check,
             range: WHOLE_FILE,
@@ -153,7 +155,7 @@ impl FileService {
             };
             let recall =
                 |file: &mut FileClaims| file.recall(&need, is_exempt, now, &mut Effects::default());
-            self.claims.borrow_mut().change(fid, recall).is_empty()
+            self.table.borrow_mut().change(fid, recall).is_empty()
         };
         let _ = self.await_holders(READER_WAIT_MAX, is_clear).await;
     }
@@ -182,7 +184,7 @@ impl FileService {
         fid: Fid,
         recaller: Recaller,
     ) -> bool {
-        let mut table = self.claims.borrow_mut();
+        let mut table = self.table.borrow_mut();
         if table.get(fid).is_none() {
             return true;
         }
@@ -226,7 +228,7 @@ impl FileService {
         for (session, peer) in &did.broken_clients {
             self.ctx.rt.spawn(self.clone().log_break(fid, *session, peer.clone()));
         }
-        if !did.needs_fence || !self.claims.borrow_mut().fencing.insert(fid) {
+        if !did.needs_fence || !self.table.borrow_mut().fencing.insert(fid) {
             return;
         }
         let this = self.clone();
@@ -236,7 +238,8 @@ impl FileService {
             if let Err(failure) = this.fence(&partition, fid).await {
                 tracing::debug!(%fid, %failure, "cannot fence the silent writers of a file");
             }
-            this.claims.borrow_mut().fencing.remove(&fid);
+            let was_fencing = this.table.borrow_mut().fencing.remove(&fid);
+            assert!(was_fencing, "a file has one fence task");
         });
     }
 
@@ -263,7 +266,7 @@ impl FileService {
         let began_at = self.ctx.rt.now();
         self.begin_epoch(partition, tenure, fid).await?;
         check_tenure(partition, tenure)?;
-        self.claims.borrow_mut().change(fid, |file: &mut FileClaims| {
+        self.table.borrow_mut().change(fid, |file: &mut FileClaims| {
             file.fenced_at = began_at;
             file.wake_waiting();
             // The fence may have raised the size.
@@ -275,25 +278,44 @@ impl FileService {
     /// From time to time, frees the memory of the claims that killed programs have left.
     pub(super) fn sweep_claims(self: &Rc<Self>, partition: &Rc<Partition>) {
         let now = self.ctx.rt.now();
-        if !self.claims.borrow_mut().begin_sweep(partition.id(), now) {
+        if !self.table.borrow_mut().begin_sweep(partition.id(), now) {
             return;
         }
-        self.claims.borrow_mut().remove_expired_readers(now);
+        self.table.borrow_mut().remove_expired_readers(now);
         let partition_of = |fid| self.ctx.partition_of(fid, RegionIndex(0));
         let map = self.ctx.shared.map();
         let has_moved = |fid| {
             let entry = map.partition(partition_of(fid));
             entry.is_none_or(|entry| entry.primary != self.ctx.shared.node.0)
         };
-        let abandoned = self.claims.borrow().abandoned(now);
+        let abandoned = self.table.borrow().abandoned(now);
         for fid in abandoned {
             // The first sweep fences the holders, and the next one breaks their claims.
             let is_free = has_moved(fid)
                 || partition_of(fid) == partition.id()
                     && self.recall_all(partition, fid, Recaller::Sweep);
             if is_free {
-                self.claims.borrow_mut().remove_file(fid);
+                self.table.borrow_mut().remove_file(fid);
             }
         }
+    }
+
+    /// Runs a fence: a truncate that removes nothing. The caller holds the file lock.
+    pub(crate) async fn begin_epoch(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        tenure: Option<u64>,
+        fid: Fid,
+    ) -> Result<(), Failure> {
+        assert!(self.records.is_locked(fid), "a fence needs the file lock");
+        self.records.finish_truncate(partition, fid).await?;
+        // Without a record, no commit succeeds before an open has made one in a new epoch.
+        if self.records.live_record(partition, fid).is_none() {
+            return Ok(());
+        }
+        let fence = FileChange::Fence { process: self.ctx.process() };
+        self.records.change_within(partition, tenure, fid, fence).await?;
+        let finished = self.records.finish_truncate(partition, fid).await;
+        finished.inspect_err(|_| self.drops.finish_later(partition, fid))
     }
 }

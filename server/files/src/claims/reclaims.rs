@@ -9,20 +9,19 @@ use bb_partition::file::record::FileRecord;
 use bb_proto::meta::{ClaimRequest, Reclaim};
 use bb_proto::{Failure, Fid, TruncateEpoch};
 
-use super::HolderId;
+use super::{Claims, HolderId};
 use crate::records::stale;
-use crate::service::FileService;
 
-impl FileService {
+impl Claims {
     /// Starts to await the holders of a newly served partition, whose files `is_here` selects.
-    pub(crate) fn begin_claim_grace(&self, served: &Rc<Partition>, is_here: impl Fn(Fid) -> bool) {
-        for fid in self.claims.borrow_mut().take_overwritten(served.id()) {
+    pub(crate) fn begin_grace(&self, served: &Rc<Partition>, is_here: impl Fn(Fid) -> bool) {
+        for fid in self.table.borrow_mut().take_overwritten(served.id()) {
             self.overwritten.note_overwritten(served, fid);
         }
         let state = served.state();
         let recorded = state.files.iter().map(|(fid, _)| fid);
         let now = self.ctx.rt.now();
-        self.claims.borrow_mut().begin_grace(served.id(), served.tenure(), is_here, recorded, now);
+        self.table.borrow_mut().begin_grace(served.id(), served.tenure(), is_here, recorded, now);
     }
 
     /// True if the request reclaims bytes that another holder may have written since.
@@ -35,7 +34,7 @@ impl FileService {
         let Some(reclaim) = &request.reclaim else { return Ok(false) };
         let record = self.records.live_record(partition, fid).ok_or_else(stale)?;
         let id = HolderId(request.holder);
-        let table = self.claims.borrow();
+        let table = self.table.borrow();
         if table.was_broken(fid, id) {
             return Ok(true);
         }
@@ -62,9 +61,9 @@ impl FileService {
         let is_empty = record.size == 0 && !record.was_truncated() && !reclaim.had_data;
         // The holder's open would have kept the old record for that long, so a crash has lost it
         // before it was durable. This primary has made the new one, and has granted nothing.
-        let was_never_logged = Duration::from_millis(reclaim.silent_ms) < self.grace
+        let was_never_logged = Duration::from_millis(reclaim.silent_ms) < self.open_grace
             && !self.evictions.may_be_reclaimed(fid)
-            && self.claims.borrow().is_in_grace(partition.id(), fid, self.ctx.rt.now());
+            && self.table.borrow().is_in_grace(partition.id(), fid, self.ctx.rt.now());
         is_empty || was_never_logged
     }
 }

@@ -15,11 +15,10 @@ use bb_proto::meta::{
 use bb_proto::{Capability, Code, Failure, Fid, Rights, SessionId};
 use bb_transport::Peer;
 
-use super::HolderId;
 use super::file::{Conditions, FileClaims};
+use super::{Claims, HolderId};
 use crate::opens::Open;
 use crate::records::stale;
-use crate::service::FileService;
 
 /// True for a writer that has chosen close-to-open consistency, or otherwise opens without claims.
 pub(crate) const fn writes_unclaimed(rights: Rights) -> bool {
@@ -41,7 +40,7 @@ fn is_of_writer(request: &ClaimRequest) -> bool {
         || !request.wants.iter().all(is_of_reader)
 }
 
-impl FileService {
+impl Claims {
     /// Checks the capability of a request for the holder `id`, which `may_write` or has written.
     fn check_holder(
         &self,
@@ -55,7 +54,7 @@ impl FileService {
         if !id.is_valid() {
             return Err(Failure::new(Code::Invalid, "a claim request has an invalid holder"));
         }
-        let mut table = self.claims.borrow_mut();
+        let mut table = self.table.borrow_mut();
         let has_written = table.holder(capability.fid, id).is_some_and(|holder| holder.may_write);
         let is_reader = !may_write && !has_written && capability.rights.allows(Rights::READ);
         if !is_reader && !claims_writes(capability.rights) {
@@ -65,7 +64,7 @@ impl FileService {
     }
 
     fn may_grant(&self, partition: &Partition, fid: Fid, record: &FileRecord) -> bool {
-        let table = self.claims.borrow();
+        let table = self.table.borrow();
         // After a drain, the next primary has the list of holders.
         matches!(partition.phase(), Some(Phase::Serving | Phase::Draining))
             && record.rare().truncating.is_none()
@@ -99,7 +98,7 @@ impl FileService {
         }
         let id = HolderId(open.open_id);
         let is_free = {
-            let table = self.claims.borrow();
+            let table = self.table.borrow();
             if claims_writes(rights) {
                 rights.allows(Rights::WRITE)
                     && table.get(fid).is_none()
@@ -121,7 +120,7 @@ impl FileService {
         self.sweep_claims(partition);
         let stamp = self.new_stamp();
         let now = self.ctx.rt.now();
-        self.claims.borrow_mut().change(fid, |file| {
+        self.table.borrow_mut().change(fid, |file| {
             if claims_writes(rights) {
                 file.add_holder(id, session, stamp, now);
                 file.grant_whole(id);
@@ -136,7 +135,7 @@ impl FileService {
 
     /// The stamp that an earlier copy of an open has got, while the holder has not used it.
     fn stamp_of_open(&self, fid: Fid, open_id: u64) -> u64 {
-        let table = self.claims.borrow();
+        let table = self.table.borrow();
         let holder = table.get(fid).and_then(|file| file.holders.get(&HolderId(open_id)));
         holder.filter(|holder| holder.sequence == 0).map_or(0, |holder| holder.stamp)
     }
@@ -146,7 +145,7 @@ impl FileService {
         let id = HolderId(holder);
         if id.is_valid() {
             let end = |file: &mut FileClaims| file.end_holder(id, claims_writes(capability.rights));
-            self.claims.borrow_mut().change_existing(capability.fid, end);
+            self.table.borrow_mut().change_existing(capability.fid, end);
         }
     }
 
@@ -167,10 +166,10 @@ impl FileService {
             return Ok(ClaimReply::default());
         }
         if may_write {
-            self.claims.borrow_mut().change(fid, |file| file.admit_writer(id));
-            self.claims.borrow_mut().enter_unknown_holders(partition.id(), fid);
+            self.table.borrow_mut().change(fid, |file| file.admit_writer(id));
+            self.table.borrow_mut().enter_unknown_holders(partition.id(), fid);
         }
-        self.claims.borrow_mut().change(fid, |file| file.release(id, &request.releases));
+        self.table.borrow_mut().change(fid, |file| file.release(id, &request.releases));
         let record = self.records.record(partition, fid).filter(|record| !record.rare().dropping);
         let record = record.ok_or_else(stale)?;
         let conditions = Conditions {
@@ -178,7 +177,7 @@ impl FileService {
             size: record.size,
             may_grant: self.may_grant(partition, fid, &record),
             is_only_writer: self.is_only_writer(fid, session),
-            has_room: self.claims.borrow().has_room(fid),
+            has_room: self.table.borrow().has_room(fid),
         };
         let size = ClaimedSize { epoch: record.epoch.0, size: record.size };
         // The holder would take the size of a quarantined file for the end of its data.
@@ -191,7 +190,7 @@ impl FileService {
             keeps_all_reads: true,
             ..ClaimReply::default()
         };
-        let mut table = self.claims.borrow_mut();
+        let mut table = self.table.borrow_mut();
         let is_late = !table.is_in_grace(partition.id(), fid, conditions.now);
         let effects = table.change(fid, |file| {
             file.is_strict = file.is_strict && self.opens.has_unclaimed_writer(fid);
@@ -229,7 +228,7 @@ impl FileService {
         let Capability { fid, session, rights, .. } = *capability;
         let id = HolderId(request.holder);
         let now = self.ctx.rt.now();
-        self.claims.borrow_mut().change(fid, |file: &mut FileClaims| {
+        self.table.borrow_mut().change(fid, |file: &mut FileClaims| {
             if file.holders.get(&id).is_some_and(|holder| request.sequence <= holder.sequence) {
                 let overtaken = Failure::new(Code::Busy, "a later request has overtaken this one");
                 return if request.is_last { Ok(false) } else { Err(overtaken) };
@@ -269,7 +268,7 @@ impl FileService {
     ) -> Result<ClaimReply, Failure> {
         let id = HolderId(request.holder);
         let Capability { fid, .. } = self.check_holder(&request.capability, id, false, peer)?;
-        let news = self.claims.borrow_mut().change(fid, |file| {
+        let news = self.table.borrow_mut().change(fid, |file| {
             let holder = file.holders.get_mut(&id).filter(|known| known.stamp == request.stamp)?;
             holder.note_request(peer, self.ctx.rt.now());
             (!holder.has_news).then(|| holder.news.notified())
@@ -280,7 +279,7 @@ impl FileService {
             let _ = self.ctx.rt.timeout(wait, news).await;
         }
         let epoch = self.records.record(partition, fid).map_or(0, |record| record.epoch.0);
-        let reply = self.claims.borrow_mut().change(fid, |file| {
+        let reply = self.table.borrow_mut().change(fid, |file| {
             let holder = file.holders.get_mut(&id).filter(|known| known.stamp == request.stamp)?;
             holder.has_news = false;
             let recalled = holder.recalls();

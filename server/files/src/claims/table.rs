@@ -55,7 +55,7 @@ pub(crate) struct ClaimTable {
 impl ClaimTable {
     /// Starts the grace period of a newly served partition, whose files `is_here` selects. Its
     /// tenure began with the configuration `since`, and the files in `recorded` have a record.
-    pub fn begin_grace(
+    pub(super) fn begin_grace(
         &mut self,
         id: PartitionId,
         since: Option<u64>,
@@ -179,7 +179,7 @@ impl ClaimTable {
     }
 
     /// Exempts a file that has just been created from the grace period.
-    pub fn note_created(&mut self, partition: PartitionId, fid: Fid, now: Instant) {
+    pub(super) fn note_created(&mut self, partition: PartitionId, fid: Fid, now: Instant) {
         match self.tenures.get_mut(&partition) {
             Some(tenure) if now < tenure.grace_until => _ = tenure.new_files.insert(fid),
             Some(tenure) => tenure.new_files.clear(),
@@ -221,11 +221,6 @@ impl ClaimTable {
         if self.files.contains_key(&fid) {
             self.change(fid, change);
         }
-    }
-
-    /// Ends a writer's claims, including any that it had at the former primary.
-    pub fn end_writer(&mut self, fid: Fid, holder: u64) {
-        self.change_existing(fid, |file| file.end_holder(HolderId(holder), true));
     }
 
     /// Frees the memory of the readers that have ended without a word.
