@@ -4,30 +4,41 @@
 //! file's partition. The primary of that partition serves these operations. The records are a table
 //! of the partition engine (see `bb_partition::table`).
 //!
+//! [`FileService`] coordinates these parts. Each owns its state, and uses only parts above it.
+//!
+//! | part | module | owns |
+//! |---|---|---|
+//! | `Opens` | `opens` | the table of open files |
+//! | `Removals` | `racing_opens` | the unlinks that an open may race with |
+//! | `RemovalTurns` | `removal_turns` | the removals that several servers attempt at once |
+//! | `Records` | `records` | the access to file records, and the file locks |
+//! | `DirSync` | `dir_sync` | the fsyncs that make new directory entries durable |
+//! | `Appends` | `append` | the order of appends, at the primary of the file's last region |
+//! | `AdvisoryLocks` | `lock_requests`, `lock_table` | the advisory locks of applications |
+//! | `Overwritten` | `overwritten` | the files that are synced at once, because they replace synced ones |
+//! | `Successors` | `successors` | the search for further such files |
+//! | `Evictions` | `eviction` | the removal of records that have no buffered data |
+//! | `Drops` | `drops` | the drops of deleted files, and the work that is finished in the background |
+//! | `Claims` | `claims` | the claims that keep the writers of a file coherent |
+//!
+//! The other modules have the operations that span several parts, and further services:
+//!
 //! | module | purpose |
 //! |---|---|
 //! | `service` | open, close, stat, size updates |
+//! | `truncate` | starting a truncate, invariant 7 (truncate) |
 //! | `set_id` | clearing the setuid and setgid bits before a change |
-//! | `append` | appends, which the primary of the file's last region serves |
-//! | `truncate` | the truncate protocol, invariant 7 (truncate) |
-//! | `blocks` | the space that stat reports |
-//! | `claims` | the claims that keep the writers of a file coherent |
-//! | `lock_requests`, `lock_table` | the advisory locks of applications |
-//! | `last_unlink` | dropping deleted files; resuming work after a restart |
-//! | `racing_opens` | opens that arrive during the unlink of their file |
-//! | `removal_turns` | removals of one file that several servers attempt at once |
-//! | `retention` | keeping the unsynced data of replaced files recoverable |
-//! | `overwritten`, `successors` | the files that are synced at once, because they replace synced ones |
 //! | `external_change` | detecting out-of-band changes at open and stat |
-//! | `stamp` | comparing a file on the BFS with its record |
-//! | `eviction` | removing the metadata of files that have no buffered data |
-//! | `stranded` | listing and discarding the data that no name reaches |
-//! | `buffered` | listing the files that have data in the buffer |
-//! | `viewer` | which paths of other users a listing may name |
 //! | `holds` | recalling the answers of cached trees for a change |
 //! | `write_back` | the calls of the host of write-back trees |
-//! | `opens` | the table of open files, and per-file locks |
-//! | `dir_sync` | making new directory entries durable |
+//! | `public` | the calls of other crates that a single part serves |
+//! | `buffered` | listing the files that have data in the buffer |
+//! | `stranded` | listing and discarding the data that no name reaches |
+//! | `lost` | the data that more than K failures have made unreadable |
+//! | `throttle` | applying the QoS limits to requests |
+//! | `viewer` | which paths of other users a listing may name |
+//! | `stamp` | comparing a file on the BFS with its record |
+//! | `blocks` | the space that stat reports |
 //! | `context`, `broadcast` | requests to other partitions and to all nodes |
 //!
 //! Large futures that other crates await are boxed in non-generic `#[inline(never)]` functions. An

@@ -44,11 +44,11 @@ use super::removal_turns::RemovalTurns;
 use super::stamp::stamp_of;
 use super::successors::{OwnedPath, Successors};
 
-/// Serves the files of this node's partitions.
+/// Serves the files of this node's partitions. Its parts have all the state.
 pub struct FileService {
     pub(super) ctx: FileContext,
     pub(super) opens: Rc<Opens>,
-    pub(super) dir_sync: Rc<DirSync>,
+    dir_sync: Rc<DirSync>,
     pub(super) records: Rc<Records>,
     pub(super) appends: Appends,
     advisory: AdvisoryLocks,
@@ -60,7 +60,7 @@ pub struct FileService {
     pub(super) successors: Rc<Successors>,
     pub(super) overwritten: Rc<Overwritten>,
     /// How long clients have to reclaim their opens, which is also the lease of a session.
-    pub(super) grace: Duration,
+    grace: Duration,
 }
 
 /// The open reply for a file up to this size includes its fragment map and inline data.
