@@ -70,7 +70,7 @@ impl FileService {
     /// # Errors
     /// `StaleFile` if the file is gone. The open has then ended.
     pub(super) async fn await_removal(
-        self: &Rc<Self>,
+        &self,
         partition: &Rc<Partition>,
         handle: &FileHandle,
         began: Instant,
@@ -84,7 +84,7 @@ impl FileService {
             ctx.rt.sleep(POLL_INTERVAL).await;
         }
         self.opens.remove(fid, handle.open_id);
-        if let Some(record) = self.record(partition, fid) {
+        if let Some(record) = self.records.record(partition, fid) {
             self.after_close(partition, fid, &record);
         }
         Err(to_failure(&BfsError::Errno(libc::ESTALE)))

@@ -15,12 +15,13 @@ use bb_proto::meta::SetIdStep;
 use bb_proto::{Capability, Code, Failure, Fid, Rights, SessionId};
 
 use super::context::to_failure;
-use super::service::{FileService, check_tenure};
+use super::records::check_tenure;
+use super::service::FileService;
 
 impl FileService {
     /// Runs the step that another server requests.
     pub(super) async fn serve_set_id(
-        self: &Rc<Self>,
+        &self,
         partition: &Rc<Partition>,
         fid: Fid,
         step: SetIdStep,
@@ -29,16 +30,14 @@ impl FileService {
             SetIdStep::None => {}
             SetIdStep::BeforeCommit => self.clear_set_id(partition, fid).await?,
             // A write that has returned before the chmod must not clear the bits after it.
-            SetIdStep::BeforeChmod => self.collect_writes(fid, SessionId(0)).await,
+            SetIdStep::BeforeChmod => self.claims.collect_writes(fid, SessionId(0)).await,
             SetIdStep::AfterChmod => {
                 let tenure = partition.tenure();
-                let _lock = self.locks.lock(fid).await;
+                let _lock = self.records.lock(fid).await;
                 check_tenure(partition, tenure)?;
                 // An open in flight may have seen the old mode. It must look again.
                 self.evictions.note_drop(fid, self.ctx.shared.tick());
-                if self.ctx.shared.map().has_format_19() {
-                    self.begin_epoch(partition, tenure, fid).await?;
-                }
+                self.claims.begin_epoch(partition, tenure, fid).await?;
             }
         }
         Ok(())
@@ -46,15 +45,14 @@ impl FileService {
 
     /// Makes the record show that the file may have the bits. The caller holds the file lock.
     pub(super) async fn note_set_id(
-        self: &Rc<Self>,
+        &self,
         partition: &Rc<Partition>,
         fid: Fid,
     ) -> Result<(), Failure> {
-        let is_noted = self.record(partition, fid).is_none_or(|record| record.may_be_set_id());
-        if is_noted || !self.ctx.shared.map().has_format_19() {
+        if self.records.record(partition, fid).is_none_or(|record| record.may_be_set_id()) {
             return Ok(());
         }
-        self.begin_epoch(partition, partition.tenure(), fid).await
+        self.claims.begin_epoch(partition, partition.tenure(), fid).await
     }
 
     /// Clears the bits before the holder of `capability` changes the file's size.
@@ -71,11 +69,12 @@ impl FileService {
     }
 
     async fn clear_set_id(&self, partition: &Partition, fid: Fid) -> Result<(), Failure> {
-        let Some(record) = self.live_record(partition, fid).filter(FileRecord::may_be_set_id)
+        let Some(record) =
+            self.records.live_record(partition, fid).filter(FileRecord::may_be_set_id)
         else {
             return Ok(());
         };
-        let bfs_handle = self.bfs_handle(&record.key);
+        let bfs_handle = self.records.bfs_handle(&record.key);
         match self.ctx.retry_if_stale(|| self.ctx.bfs.clear_set_id(&bfs_handle)).await {
             Ok(_) => Ok(()),
             Err(BfsError::Errno(libc::ESTALE)) if record.rare().deleted => Ok(()),

@@ -9,21 +9,19 @@ use bb_partition::file::record::FileRecord;
 use bb_proto::meta::{ClaimRequest, Reclaim};
 use bb_proto::{Failure, Fid, TruncateEpoch};
 
-use super::HolderId;
-use crate::service::{FileService, stale};
+use super::{Claims, HolderId};
+use crate::records::stale;
 
-impl FileService {
+impl Claims {
     /// Starts to await the holders of a newly served partition, whose files `is_here` selects.
-    pub(crate) fn begin_claim_grace(&self, served: &Rc<Partition>, is_here: impl Fn(Fid) -> bool) {
-        for fid in self.claims.borrow_mut().take_overwritten(served.id()) {
-            self.note_overwritten(served, fid);
+    pub(crate) fn begin_grace(&self, served: &Rc<Partition>, is_here: impl Fn(Fid) -> bool) {
+        for fid in self.table.borrow_mut().take_overwritten(served.id()) {
+            self.overwritten.note_overwritten(served, fid);
         }
-        // Before that format, no file has a holder, and the replicas cannot apply a fence.
-        let has_claims = self.ctx.shared.map().has_format_19();
         let state = served.state();
-        let recorded = state.files.iter().filter(|_| has_claims).map(|(fid, _)| fid);
+        let recorded = state.files.iter().map(|(fid, _)| fid);
         let now = self.ctx.rt.now();
-        self.claims.borrow_mut().begin_grace(served.id(), served.tenure(), is_here, recorded, now);
+        self.table.borrow_mut().begin_grace(served.id(), served.tenure(), is_here, recorded, now);
     }
 
     /// True if the request reclaims bytes that another holder may have written since.
@@ -34,9 +32,9 @@ impl FileService {
         request: &ClaimRequest,
     ) -> Result<bool, Failure> {
         let Some(reclaim) = &request.reclaim else { return Ok(false) };
-        let record = self.live_record(partition, fid).ok_or_else(stale)?;
+        let record = self.records.live_record(partition, fid).ok_or_else(stale)?;
         let id = HolderId(request.holder);
-        let table = self.claims.borrow();
+        let table = self.table.borrow();
         if table.was_broken(fid, id) {
             return Ok(true);
         }
@@ -63,9 +61,9 @@ impl FileService {
         let is_empty = record.size == 0 && !record.was_truncated() && !reclaim.had_data;
         // The holder's open would have kept the old record for that long, so a crash has lost it
         // before it was durable. This primary has made the new one, and has granted nothing.
-        let was_never_logged = Duration::from_millis(reclaim.silent_ms) < self.grace
-            && !self.may_be_reclaimed(fid)
-            && self.claims.borrow().is_in_grace(partition.id(), fid, self.ctx.rt.now());
+        let was_never_logged = Duration::from_millis(reclaim.silent_ms) < self.open_grace
+            && !self.evictions.may_be_reclaimed(fid)
+            && self.table.borrow().is_in_grace(partition.id(), fid, self.ctx.rt.now());
         is_empty || was_never_logged
     }
 }

@@ -1,11 +1,10 @@
 //! Drops a file's buffered data after its last link is removed.
 //!
 //! The data is dropped only when no client has the file open and there is positive evidence that
-//! the file has no other name. `ESTALE` alone is none. See invariants 8 (namespace operations) and 11 (BFS identity). This module also resumes
-//! unfinished drops and truncates after a restart or failover.
+//! the file has no other name. `ESTALE` alone is none. See invariants 8 (namespace operations) and
+//! 11 (BFS identity).
 
 use std::rc::Rc;
-use std::time::Duration;
 
 use bb_bfs::{BfsError, confirmed};
 use bb_mutants::Mutant;
@@ -14,16 +13,13 @@ use bb_partition::region::mutation::{RegionId, RegionMutation};
 use bb_partition::{Mutation, Partition};
 use bb_proto::meta::{BfsHandle, FileDrop, RegionName};
 use bb_proto::{Code, Failure, Fid, Kind, RegionIndex, ServiceClass};
+use bb_runtime::boxed;
+use futures_util::future::LocalBoxFuture;
 
-use super::context::{hidden_name, to_failure};
-use super::retention::REPLACEMENT_WAIT;
-use super::service::{FileService, check_tenure};
-
-/// Interval between background retries.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// For a file that cannot be reached on the BFS, the interval doubles up to this limit. The file may
-/// have been deleted out of band, and then no retry ever succeeds.
-const UNREACHABLE_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(32);
+use super::Drops;
+use super::retention::{REPLACEMENT_WAIT, may_retain};
+use crate::context::{hidden_name, to_failure};
+use crate::records::check_tenure;
 
 /// The links that a file has on the BFS.
 enum Links {
@@ -37,8 +33,8 @@ enum Links {
     Other,
 }
 
-impl FileService {
-    pub(super) async fn handle_last_unlink(
+impl Drops {
+    pub(crate) async fn handle_last_unlink(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
         request: &FileDrop,
@@ -48,24 +44,24 @@ impl FileService {
             self.removals.cancel(fid);
         }
         let tenure = partition.tenure();
-        let _lock = self.locks.lock(fid).await;
-        self.identify(partition, fid, &request.bfs_handle).await?;
+        let _lock = self.records.lock(fid).await;
+        self.records.identify(partition, fid, &request.bfs_handle).await?;
         // A former primary knows neither the record nor the opens, and would delete an open file.
         check_tenure(partition, tenure)?;
-        let Some(record) = self.record(partition, fid) else {
+        let Some(record) = self.records.record(partition, fid) else {
             // The file is not open and has no buffered data. It may still have a hidden link: if it
             // was open at the unlink, the last close may have removed the record before this
             // request arrived.
             return self.remove_hidden(fid).await;
         };
-        if self.bfs_handle(&record.key) != request.bfs_handle {
+        if self.records.bfs_handle(&record.key) != request.bfs_handle {
             return Ok(());
         }
         if self.opens.is_open(fid, self.ctx.rt.now()) && !record.rare().dropping {
             if request.last_link && !record.rare().deleted {
-                self.change(partition, fid, FileChange::SetDeleted).await?;
+                self.records.change(partition, fid, FileChange::SetDeleted).await?;
             } else if !record.rare().hidden {
-                self.change(partition, fid, FileChange::SetHidden { hidden: true }).await?;
+                self.records.change(partition, fid, FileChange::SetHidden { hidden: true }).await?;
             }
             // Drop the file after the grace period or at the last close.
             self.finish_later(partition, fid);
@@ -128,13 +124,14 @@ impl FileService {
         fid: Fid,
         last_link: bool,
     ) -> Result<(), Failure> {
-        let Some(record) = self.record(partition, fid) else { return Ok(()) };
+        assert!(self.records.is_locked(fid), "a drop needs the file lock");
+        let Some(record) = self.records.record(partition, fid) else { return Ok(()) };
         let rare = record.rare();
         let is_in_tree = record.key.tree().is_some();
         let mut may_be_hidden = !is_in_tree;
         let mut is_postponed = false;
         if !rare.dropping {
-            let bfs_handle = self.bfs_handle(&record.key);
+            let bfs_handle = self.records.bfs_handle(&record.key);
             let links = match is_in_tree {
                 true => Links::None,
                 false => self.links(fid, &bfs_handle, last_link || rare.deleted).await?,
@@ -147,7 +144,8 @@ impl FileService {
                         self.remove_hidden(fid).await?;
                     }
                     if rare.hidden {
-                        self.change(partition, fid, FileChange::SetHidden { hidden: false })
+                        self.records
+                            .change(partition, fid, FileChange::SetHidden { hidden: false })
                             .await?;
                     }
                     return Ok(());
@@ -159,16 +157,16 @@ impl FileService {
             }
             self.evictions.note_drop(fid, self.ctx.shared.tick());
             self.claims.borrow_mut().remove_file(fid);
-            let has_diverged = rare.emptied || rare.conflict && self.may_retain(&record);
+            let has_diverged = rare.emptied || rare.conflict && may_retain(&record);
             if has_diverged {
                 Box::pin(self.retain_diverged(partition, fid, &record)).await?;
             }
-            is_postponed = !is_in_tree && self.may_retain(&record);
+            is_postponed = !is_in_tree && may_retain(&record);
             let waits = is_postponed || has_diverged || rare.retention.is_some();
             if !may_be_hidden && !waits && self.drop_in_one_write(partition, fid).await? {
                 return Ok(());
             }
-            self.change(partition, fid, FileChange::DropBegin).await?;
+            self.records.change(partition, fid, FileChange::DropBegin).await?;
         }
         // The hidden link is the evidence, so it is removed only after the decision is logged.
         if may_be_hidden {
@@ -190,8 +188,11 @@ impl FileService {
         partition: &Rc<Partition>,
         fid: Fid,
     ) -> Result<bool, Failure> {
-        let local_record =
-            || self.record(partition, fid).filter(|record| self.is_local(partition, fid, record));
+        let local_record = || {
+            self.records
+                .record(partition, fid)
+                .filter(|record| self.is_local(partition, fid, record))
+        };
         if local_record().is_none() {
             return Ok(false);
         }
@@ -224,8 +225,8 @@ impl FileService {
             let mutation = Mutation::Region(RegionMutation::Drop { id, tick });
             partition.submit_ahead(tenure, ServiceClass::Client, mutation).await?;
         }
-        self.change_within(partition, tenure, fid, FileChange::DropEnd).await?;
-        self.forget(fid, &self.bfs_handle(&record.key)).await;
+        self.records.change_within(partition, tenure, fid, FileChange::DropEnd).await?;
+        self.evictions.forget(fid, &self.records.bfs_handle(&record.key)).await;
         Ok(())
     }
 
@@ -244,111 +245,27 @@ impl FileService {
         self.ctx.notify_regions(Kind::RegionDrop, fid, record.regions(), name).await?;
         self.evictions.note_drop(fid, self.ctx.shared.tick());
         // If this record is lost, the next primary drops the regions again and logs it.
-        self.change_no_wait(partition, fid, FileChange::DropEnd).await?;
-        self.forget(fid, &self.bfs_handle(&record.key)).await;
+        self.records.change_no_wait(partition, fid, FileChange::DropEnd).await?;
+        self.evictions.forget(fid, &self.records.bfs_handle(&record.key)).await;
         Ok(())
     }
 
-    /// Completes a file's unfinished truncate or drop in the background. If this node's tenure
-    /// ends, the next primary takes over the work.
-    pub(super) fn finish_later(self: &Rc<Self>, partition: &Rc<Partition>, fid: Fid) {
-        let Some(tenure) = partition.tenure() else { return };
-        if !self.background_tasks.borrow_mut().insert((fid, tenure)) {
-            return;
-        }
-        let (this, partition) = (self.clone(), partition.clone());
-        self.ctx.rt.spawn(async move {
-            let mut interval = RETRY_INTERVAL;
-            loop {
-                // The grace period restarts whenever this node takes over a partition. A truncate
-                // may need finishing meanwhile, so poll.
-                if this.waits_for_grace(&partition, fid) {
-                    this.ctx.rt.sleep(RETRY_INTERVAL).await;
-                    continue;
-                }
-                let permit = this.background_permits.acquire(1).await;
-                if this.waits_for_grace(&partition, fid) {
-                    continue;
-                }
-                // A truncate can wait for hours for the sync of a server that is not fenced.
-                let record = this.record(&partition, fid);
-                let permit =
-                    record.is_none_or(|it| it.rare().truncating.is_none()).then_some(permit);
-                let Err(failure) = this.finish(&partition, tenure, fid).await else { break };
-                drop(permit);
-                if failure.kind() != Code::Busy {
-                    tracing::warn!(%fid, %failure, "cannot finish a truncate or drop; will retry");
-                }
-                this.ctx.rt.sleep(interval).await;
-                interval = match failure.kind() {
-                    Code::StaleFile => (interval * 2).min(UNREACHABLE_RETRY_INTERVAL_MAX),
-                    _ => RETRY_INTERVAL,
-                };
-            }
-            this.background_tasks.borrow_mut().remove(&(fid, tenure));
-        });
-    }
-
-    /// True if the file is unlinked, clients may still reclaim their opens of it, and no other work
-    /// is pending. A pending truncate must not wait for the grace period, because clients wait for
-    /// it.
-    fn waits_for_grace(&self, partition: &Partition, fid: Fid) -> bool {
-        let only_hidden = |record: FileRecord| {
-            let rare = record.rare();
-            rare.hidden && !rare.dropping && rare.truncating.is_none()
-        };
-        self.opens.is_in_grace(fid, self.ctx.rt.now())
-            && self.record(partition, fid).is_some_and(only_hidden)
-    }
-
-    /// Makes one attempt. An unlinked file that is still open is left to its last close.
-    async fn finish(
-        self: &Rc<Self>,
-        partition: &Rc<Partition>,
-        tenure: u64,
+    #[inline(never)]
+    pub(crate) fn interrupt_and_drop<'a>(
+        self: &'a Rc<Self>,
+        partition: &'a Rc<Partition>,
         fid: Fid,
-    ) -> Result<(), Failure> {
-        let _lock = self.locks.lock(fid).await;
-        if partition.tenure() != Some(tenure) {
-            return Ok(());
-        }
-        let Some(record) = self.record(partition, fid) else { return Ok(()) };
-        if !record.rare().dropping {
-            self.finish_truncate(partition, fid).await?;
-        }
-        let rare = record.rare();
-        if rare.dropping {
-            return self.drop_file(partition, fid, false).await;
-        }
-        if !rare.hidden || self.opens.is_known(fid) {
-            return Ok(());
-        }
-        if self.opens.is_open(fid, self.ctx.rt.now()) {
-            // A grace period began while this task waited for the file lock. No close will trigger
-            // the drop, so retry.
-            return Err(Failure::new(
-                Code::Busy,
-                "clients may still reclaim their opens of the file",
-            ));
-        }
-        self.drop_file(partition, fid, false).await
-    }
-
-    /// Resumes the truncates, drops and evictions that the previous primary left unfinished in
-    /// `partition`.
-    pub fn resume(self: &Rc<Self>, partition: &Rc<Partition>) {
-        self.start_sweep(partition);
-        self.start_size_recovery(partition);
-        let unfinished: Vec<Fid> = {
-            let state = partition.state();
-            let files = state.files.iter().filter(|(_, record)| {
-                let rare = record.rare();
-                rare.truncating.is_some() || rare.hidden || rare.dropping
-            });
-            files.map(|(fid, _)| fid).collect()
-        };
-        for fid in unfinished {
-            self.finish_later(partition, fid);
-        }
+        interrupt: LocalBoxFuture<'a, Result<(), Failure>>,
+    ) -> LocalBoxFuture<'a, Result<(), Failure>> {
+        boxed(|| async move {
+            let _lock = self.records.lock(fid).await;
+            let is_changing = |record: FileRecord| {
+                record.rare().sync.is_some() || record.rare().truncating.is_some()
+            };
+            if self.records.record(partition, fid).is_some_and(is_changing) {
+                interrupt.await?;
+            }
+            self.drop_file(partition, fid, true).await
+        })
     }
 }

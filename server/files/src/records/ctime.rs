@@ -16,8 +16,8 @@ use bb_partition::file::{FileChange, FileRecord};
 use bb_proto::meta::{Attributes, BfsStatus};
 use bb_proto::{Failure, Fid};
 
-use super::context::{FileContext, to_failure};
-use super::service::FileService;
+use super::Records;
+use crate::context::{FileContext, to_failure};
 
 /// The status in a file's attributes on the BFS.
 pub fn status_of(found: &Attributes) -> BfsStatus {
@@ -52,28 +52,24 @@ impl FileContext {
     /// The change that makes a new sync session keep the times that applications see now.
     pub fn keep_times(&self, record: &FileRecord, found: &Attributes) -> Option<FileChange> {
         let shown = kept(record, status_of(found));
-        self.keep(
-            record,
-            found,
-            shown.unwrap_or_else(|| self.ctime_with_writes(found, record.mtime_ns)),
-        )
-    }
-
-    fn keep(&self, record: &FileRecord, found: &Attributes, ctime_ns: i64) -> Option<FileChange> {
-        let mtime_ns = match record.mtime_ns {
-            0 if record.was_truncated() => recorded_mtime(found.mtime_ns),
-            // The writer has not reported a time, so only the sync shows that the file has changed.
-            0 => return None,
-            mtime_ns => mtime_ns,
-        };
-        let change = FileChange::KeepTimes { ctime_ns, mtime_ns, digest: status_of(found).digest };
-        (ctime_ns > 0 && self.shared.map().has_format_8()).then_some(change)
+        keep(record, found, shown.unwrap_or_else(|| self.ctime_with_writes(found, record.mtime_ns)))
     }
 }
 
-impl FileService {
+fn keep(record: &FileRecord, found: &Attributes, ctime_ns: i64) -> Option<FileChange> {
+    let mtime_ns = match record.mtime_ns {
+        0 if record.was_truncated() => recorded_mtime(found.mtime_ns),
+        // The writer has not reported a time, so only the sync shows that the file has changed.
+        0 => return None,
+        mtime_ns => mtime_ns,
+    };
+    let change = FileChange::KeepTimes { ctime_ns, mtime_ns, digest: status_of(found).digest };
+    (ctime_ns > 0).then_some(change)
+}
+
+impl Records {
     /// The ctime to show instead of the one in `seen`, if any.
-    pub(super) async fn kept_ctime(
+    pub(crate) async fn kept_ctime(
         &self,
         partition: &Rc<Partition>,
         fid: Fid,
@@ -97,7 +93,7 @@ impl FileService {
     }
 
     /// Handles the report of a change that the digest does not show.
-    pub(super) async fn status_changed(
+    pub(crate) async fn status_changed(
         &self,
         partition: &Rc<Partition>,
         fid: Fid,
@@ -107,11 +103,12 @@ impl FileService {
     }
 
     /// Advances the kept ctime after a change that a sync could hide. The caller holds the file lock.
-    pub(super) async fn advance_ctime(
+    pub(crate) async fn advance_ctime(
         &self,
         partition: &Rc<Partition>,
         fid: Fid,
     ) -> Result<(), Failure> {
+        assert!(self.locks.is_locked(fid), "a change of the kept ctime needs the file lock");
         let tenure = partition.tenure();
         let may_hide =
             |record: &FileRecord| record.kept_ctime_ns != 0 || record.rare().sync.is_some();
@@ -121,7 +118,7 @@ impl FileService {
             return Ok(());
         }
         let ctime_ns = found.ctime_ns.max(record.kept_ctime_ns.saturating_add(1));
-        let Some(change) = self.ctx.keep(&record, &found, ctime_ns) else { return Ok(()) };
+        let Some(change) = keep(&record, &found, ctime_ns) else { return Ok(()) };
         self.change_within(partition, tenure, fid, change).await.map(drop)
     }
 
