@@ -50,7 +50,7 @@ impl Command {
     pub fn describe(&self, state: &ClusterState, now_ms: u64) -> Vec<Event> {
         let enabled = |version: u32| {
             let text = format!("enabled stored format {version}");
-            vec![Event::new(EventKind::Settings, 0, text).because("all servers are upgraded")]
+            vec![Event::new(EventKind::Settings, 0, text).because("the servers were upgraded")]
         };
         let mut events = match (&self.change, &self.annex) {
             (Some(change), _) => self.describe_change(state, change),

@@ -21,8 +21,6 @@ pub struct Suspicion {
     pub node: NodeId,
     /// The suspected node's incarnation.
     pub incarnation: Incarnation,
-    /// When the first of an unbroken series of reports arrived.
-    pub since: Duration,
     /// When the latest report arrived. A report is valid for `suspect_ms`, and is repeated while
     /// the suspicion lasts.
     pub at: Duration,
@@ -104,9 +102,8 @@ pub fn decide_down(
     let agreed = reporters(map, candidate, incarnation, view, suspect).len()
         >= monitors_of(map, candidate).len().clamp(1, 2);
     let dead = silent >= 3 * suspect || (silent >= suspect && agreed);
-    let must_go = dead || (!map.has_annex() && loses_link_tiebreak(map, candidate, view, suspect));
     // Do not withhold the lease if `Down` would be rejected.
-    if must_go && may_mark_down(state, candidate, view) { down } else { DownDecision::Keep }
+    if dead && may_mark_down(state, candidate, view) { down } else { DownDecision::Keep }
 }
 
 /// Whether a `Down` command for `node` would be accepted.
@@ -116,32 +113,6 @@ pub(crate) fn may_mark_down(state: &ClusterState, node: NodeId, view: &LivenessV
     node != view.leader
         && !is_mass_failure(map, state.annex.domains(), state.tick, leaving.chain([node.0]))
         && leaves_majority(map, node, view.going_down)
-}
-
-/// Whether `candidate` must go down to resolve a broken link. Two nodes that suspect only each
-/// other for a long time have lost the route between them. The leader keeps itself, otherwise the
-/// node with more primaries, otherwise the lower id.
-///
-/// This applies only during an upgrade from a release that does not probe its links.
-fn loses_link_tiebreak(
-    map: &ClusterMap,
-    candidate: NodeId,
-    view: &LivenessView<'_>,
-    suspect: Duration,
-) -> bool {
-    let only = |node: NodeId| {
-        let incarnation = Incarnation(map.node(node)?.incarnation);
-        let all = reporters(map, node, incarnation, view, suspect);
-        let (reporter, since) = all.first_key_value()?;
-        let lasts = view.now.saturating_sub(*since) >= 3 * suspect;
-        (all.len() == 1 && lasts).then_some(*reporter)
-    };
-    let Some(other) = only(candidate).filter(|other| only(*other) == Some(candidate)) else {
-        return false;
-    };
-    let primaries = |node: NodeId| map.partitions.iter().filter(|p| p.primary == node.0).count();
-    let priority = |node: NodeId| (node == view.leader, primaries(node), std::cmp::Reverse(node));
-    priority(candidate) < priority(other)
 }
 
 /// Returns the time by which all leases of the node have expired, if it gets no new one. A
@@ -157,19 +128,19 @@ pub fn leases_expire_at(
     lease.granted.map_or(inherited, |(at, length)| inherited.max(at + length + drift))
 }
 
-/// Returns the active nodes that suspect this incarnation of `node`, and since when.
+/// Returns the active nodes that suspect this incarnation of `node`.
 fn reporters(
     map: &ClusterMap,
     node: NodeId,
     incarnation: Incarnation,
     view: &LivenessView<'_>,
     suspect: Duration,
-) -> BTreeMap<NodeId, Duration> {
+) -> BTreeSet<NodeId> {
     view.suspicions
         .iter()
         .filter(|s| s.node == node && s.incarnation == incarnation && s.reporter != node)
         .filter(|s| view.now.saturating_sub(s.at) < suspect && map.is_active(s.reporter.0))
-        .map(|s| (s.reporter, s.since))
+        .map(|s| s.reporter)
         .collect()
 }
 

@@ -11,10 +11,10 @@ const fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
-fn suspicion(state: &ClusterState, reporter: u32, node: u32, since: u64, at: u64) -> Suspicion {
+fn suspicion(state: &ClusterState, reporter: u32, node: u32, at: u64) -> Suspicion {
     let incarnation = Incarnation(name(state, node).incarnation);
     let (reporter, node) = (NodeId(reporter), NodeId(node));
-    Suspicion { reporter, node, incarnation, since: ms(since), at: ms(at) }
+    Suspicion { reporter, node, incarnation, at: ms(at) }
 }
 
 struct Leader {
@@ -57,9 +57,9 @@ impl Leader {
 fn two_reporters_and_silence_mark_down_after_lease_expiry() {
     let mut leader = Leader::of(5, 3);
     assert_eq!(leader.decide(3, 22_500), DownDecision::Keep);
-    leader.suspicions = vec![suspicion(&leader.state, 2, 3, 20_500, 22_400)];
+    leader.suspicions = vec![suspicion(&leader.state, 2, 3, 22_400)];
     assert_eq!(leader.decide(3, 22_500), DownDecision::Keep, "one reporter is not enough");
-    leader.suspicions.push(suspicion(&leader.state, 4, 3, 20_500, 22_400));
+    leader.suspicions.push(suspicion(&leader.state, 4, 3, 22_400));
     assert_eq!(leader.decide(3, 21_900), DownDecision::Keep, "the node renewed recently");
     assert_eq!(leader.decide(3, 22_500), DownDecision::DownAt(ms(23_130)));
     assert_eq!(leader.decide(3, 23_129), DownDecision::DownAt(ms(23_130)));
@@ -72,10 +72,8 @@ fn lease_granted_before_a_restart_is_noticed_is_honored() {
     let seen = leader.leases[&NodeId(3)].for_new_incarnation(Some(ms(20_010)));
     assert_eq!(seen.renewed_at, None, "that was another process");
     leader.leases.insert(NodeId(3), seen);
-    leader.suspicions = vec![
-        suspicion(&leader.state, 2, 3, 20_500, 22_400),
-        suspicion(&leader.state, 4, 3, 20_500, 22_400),
-    ];
+    leader.suspicions =
+        vec![suspicion(&leader.state, 2, 3, 22_400), suspicion(&leader.state, 4, 3, 22_400)];
     assert_eq!(leader.decide(3, 22_500), DownDecision::DownAt(ms(23_130)));
     assert_eq!(leader.decide(3, 23_130), DownDecision::DownNow);
 }
@@ -98,20 +96,6 @@ fn only_one_node_goes_down_when_k_is_one() {
     assert_eq!(leader.decide(3, 22_000), DownDecision::DownAt(ms(23_130)));
     assert_eq!(leader.decide(4, 90_000), DownDecision::Keep);
     assert_eq!(leader.decide(1, 90_000), DownDecision::Keep, "the leader never marks itself down");
-}
-
-#[test]
-fn broken_link_marks_one_of_its_nodes_down() {
-    let mut leader = Leader::of(5, 3);
-    leader.leases.values_mut().for_each(|seen| seen.renewed_at = Some(ms(29_900)));
-    leader.suspicions = vec![
-        suspicion(&leader.state, 3, 4, 23_000, 29_500),
-        suspicion(&leader.state, 4, 3, 23_000, 29_500),
-    ];
-    leader.leases.insert(NodeId(4), leader.leases[&NodeId(3)]);
-    assert_eq!(leader.decide(3, 28_900), DownDecision::Keep);
-    assert_eq!(leader.decide(3, 30_000), DownDecision::Keep, "the lower number stays");
-    assert_eq!(leader.decide(4, 30_000), DownDecision::DownNow);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use bb_cluster::{AnnexChange, Command};
+use bb_cluster::Command;
 use bb_proto::cluster::{Propose, ProposeReply};
 use bb_proto::meta::{decode, encode};
 use bb_proto::{Code, Failure};
@@ -23,23 +23,7 @@ impl Membership {
         let Some(action) = command.admin_action() else {
             return Err(Failure::new(Code::Denied, "only servers may propose this change"));
         };
-        match (&command.change, &command.annex) {
-            (Some(change), _) => self.check_supported(change).await?,
-            (
-                None,
-                Some(
-                    AnnexChange::Tree(_)
-                    | AnnexChange::JobRetention(_)
-                    | AnnexChange::SyncAge(_)
-                    | AnnexChange::DirectoryLeases(_)
-                    | AnnexChange::StopDomain(_)
-                    | AnnexChange::StopCluster(()),
-                ),
-            ) => {
-                self.check_annex_command(&command).await?;
-            }
-            (None, _) => self.enable_annex().await?,
-        }
+        self.check_supported(&command).await?;
         // Only servers write the event log.
         let command = Command { events: Vec::new(), ..command }
             .because(format!("requested from host {}", request.peer.host));

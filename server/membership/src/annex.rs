@@ -21,10 +21,7 @@ impl Membership {
         command: &'a Command,
     ) -> LocalBoxFuture<'a, Result<(), Failure>> {
         boxed(|| async move {
-            self.check_annex_command(command).await.map_err(|failure| match failure.kind() {
-                Code::Invalid => Failure::errno(libc::EOPNOTSUPP, failure.detail),
-                _ => failure,
-            })?;
+            self.check_supported(command).await?;
             let rejection = self.apply_and_fetch(command).await?.rejection;
             if rejection.is_empty() { Ok(()) } else { Err(Failure::errno(libc::EINVAL, rejection)) }
         })
@@ -34,12 +31,7 @@ impl Membership {
     /// proves that the leader has not been deposed.
     #[inline(never)]
     pub fn catch_up(self: &Rc<Self>) -> LocalBoxFuture<'_, Result<(), Failure>> {
-        boxed(|| async move {
-            if self.shared.map().has_annex() {
-                self.apply_and_fetch(&Command::record(Vec::new())).await?;
-            }
-            Ok(())
-        })
+        boxed(|| async move { self.apply_and_fetch(&Command::record(Vec::new())).await.map(drop) })
     }
 
     async fn apply_and_fetch(self: &Rc<Self>, command: &Command) -> Result<CommandResult, Failure> {

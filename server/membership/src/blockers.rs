@@ -50,7 +50,7 @@ impl Membership {
         let key = |wait: &FencingWait| {
             (wait.node, wait.incarnation, wait.obstacle, with_counts.then_some(wait.operations))
         };
-        if !map.has_annex() || all.iter().map(key).eq(old.iter().map(key)) {
+        if all.iter().map(key).eq(old.iter().map(key)) {
             return None;
         }
         let mut events = Vec::new();
@@ -58,7 +58,8 @@ impl Membership {
             (&all, old, "file operations wait until the node is fenced"),
             (old, &all, "file operations no longer wait for the node"),
         ] {
-            let changed = these.iter().filter(|one| others.iter().all(|it| it.node != one.node));
+            let changed =
+                these.iter().filter(|one| others.iter().all(|other| other.node != one.node));
             events.extend(changed.map(|one| Event::new(EventKind::Fence, one.node, text)));
         }
         Some(Command::annex(AnnexChange::Blockers(Blockers { all })).with_events(events))

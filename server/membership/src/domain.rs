@@ -1,18 +1,46 @@
-//! Enters this node's failure domain, and notices an order to stop for maintenance.
+//! Enters this node's slice and failure domain, and notices an order to stop for maintenance.
 
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_cluster::{AnnexChange, Command, SetDomain};
+use bb_cluster::{AnnexChange, Change, Command, SetDomain, SetSlice};
 use bb_runtime::Backoff;
 
 use super::Membership;
 
-/// Until the cluster has its first domain, each attempt asks all nodes.
+const SLICE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(10);
 
 impl Membership {
+    /// The change that enters this node's configured slice, if the map has another.
+    fn slice_change(&self) -> Option<Change> {
+        let (node, slice) = (self.shared.node, &self.shared.slice);
+        let is_entered = self.shared.map().node(node).is_none_or(|entry| entry.slice == *slice);
+        (!is_entered).then(|| Change::SetSlice(SetSlice { node: node.0, slice: slice.clone() }))
+    }
+
+    /// Enters the slice before the node becomes active, so that it gets no blocks of another slice.
+    pub(super) async fn enter_slice_early(&self) {
+        if let Some(change) = self.slice_change() {
+            self.propose(change).await;
+        }
+    }
+
+    /// Enters the slice after the join, in case the stored map was outdated.
+    pub(super) fn enter_slice(self: &Rc<Self>) {
+        if self.slice_change().is_none() {
+            return;
+        }
+        let this = self.clone();
+        self.rt.spawn(async move {
+            while let Some(change) = this.slice_change() {
+                this.change_map(change).await;
+                this.rt.sleep(SLICE_RETRY_INTERVAL).await;
+            }
+        });
+    }
+
     /// The command that enters the configured domain, if the annex has another.
     fn domain_command(&self) -> Option<Command> {
         let wanted = SetDomain { node: self.shared.node.0, domain: self.shared.domain.clone() };
@@ -23,14 +51,12 @@ impl Membership {
 
     /// Enters the domain before the node becomes active, so that no block is placed without it.
     pub(super) async fn enter_domain_early(&self) {
-        if let Some(command) = self.domain_command()
-            && command.version <= self.shared.map().command_version
-        {
+        if let Some(command) = self.domain_command() {
             self.propose(command).await;
         }
     }
 
-    /// Enters the domain as soon as all nodes allow it.
+    /// Enters the domain after the join, in case the stored annex was outdated.
     pub(super) fn enter_domain(self: &Rc<Self>) {
         let Some(command) = self.domain_command() else { return };
         let this = self.clone();

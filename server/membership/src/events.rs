@@ -55,11 +55,10 @@ impl Membership {
         Ok(log)
     }
 
-    /// Proposes the queued events, once the annex is enabled.
+    /// Proposes the queued events.
     pub(super) async fn send_events(&self) {
         while !self.lifecycle.is_stopped() {
-            let queue = &self.shared.process_wide.events;
-            let events = if self.shared.map().has_annex() { queue.take() } else { Vec::new() };
+            let events = self.shared.process_wide.events.take();
             if !events.is_empty() {
                 self.propose(Command::record(events)).await;
             }
@@ -92,7 +91,7 @@ impl Membership {
                 let (state, leading) = (voter.replicated.state(), self.leading.borrow());
                 let reports = leading.reports.current(&state.map, self.now());
                 let work: Vec<_> = reports.map(|(node, own)| (node, own.rebuild)).collect();
-                state.map.has_annex().then(|| watch.observe(&state, &work, self.now())).flatten()
+                watch.observe(&state, &work, self.now())
             };
             if let Some(event) = event {
                 self.shared.record_event(&self.rt, event);
@@ -111,7 +110,7 @@ impl Membership {
         let event = Event::new(EventKind::Leader, self.shared.node.0, text).because(cause);
         let event = Event { time_ms: unix_ms(&self.rt), ..event };
         // The queue would delay the event until after this leader's first decisions.
-        if voter.catch_up().await && voter.replicated.state().map.has_annex() {
+        if voter.catch_up().await {
             self.propose(Command::record(vec![event])).await;
         }
     }

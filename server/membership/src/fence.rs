@@ -64,7 +64,8 @@ impl Membership {
                 for process in down {
                     let target = targets.entry(process).or_default();
                     if let Some(held_for) = self.watch_lock(&*bfs, process, target).await
-                        && let Some(command) = command.as_ref().filter(|it| held_for >= it.delay)
+                        && let Some(command) =
+                            command.as_ref().filter(|command| held_for >= command.delay)
                         && self.may_fence(process, command, target).await
                     {
                         self.rt.spawn(self.clone().fence(bfs.clone(), command.clone(), process));
@@ -105,11 +106,7 @@ impl Membership {
             return false;
         }
         let fence = Fence { process, timeout_s: command.timeout.as_secs() + 1 };
-        let admitted = match map.has_annex() {
-            true => record.admit(&map, tick, &fence),
-            false => Err("all servers must first run this release".to_owned()),
-        };
-        if let Err(why) = admitted {
+        if let Err(why) = record.admit(&map, tick, &fence) {
             if why != target.refusal {
                 self.report_fence(id, "the fence command may not run", &why);
                 target.refusal = why;
@@ -178,9 +175,7 @@ impl Membership {
             let event = Event::new(EventKind::Fence, process.node, "the server fenced itself")
                 .because("it has stopped using the backing file system");
             let proposal = Command::annex(AnnexChange::Retired(process)).with_events(vec![event]);
-            if this.shared.map().has_annex() {
-                this.propose(proposal).await;
-            }
+            this.propose(proposal).await;
         });
     }
 

@@ -41,10 +41,16 @@ impl Membership {
             self.rt.sleep(RETRY_DELAY).await;
             self.fetch_map(None).await;
         }
+        // A process that has received a restored map is exiting.
+        assert!(
+            self.shared.map().has_format_21() || !self.is_running(),
+            "format 21 is enabled before a process is announced"
+        );
         self.lifecycle.join();
         self.enter_slice();
         self.enter_domain();
-        self.enable_format();
+        let this = self.clone();
+        self.rt.spawn(async move { this.send_events().await });
         self.changed.notify_all();
         self.publish(ViewChange { moves_replicas: true, ..ViewChange::default() });
         let tasks: [std::pin::Pin<Box<dyn Future<Output = ()>>>; 3] = [
@@ -87,7 +93,7 @@ impl Membership {
         peers.get(usize::try_from(at).ok()?).copied()
     }
 
-    async fn renew_lease_loop(self: Rc<Self>) {
+    pub(super) async fn renew_lease_loop(self: Rc<Self>) {
         let mut granted = (None, 0);
         let mut denials = DenialTimer::default();
         let mut ask_peer_at = self.rt.now();
@@ -234,74 +240,5 @@ impl Membership {
             }
             self.rt.sleep(BACKFILL_REPORT_INTERVAL).await;
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::cell::{Cell, RefCell};
-
-    use bb_cluster::NodeEntry;
-    use bb_context::Shared;
-    use bb_proto::Incarnation;
-    use bb_runtime::sync::Notify;
-    use bb_runtime::{Executor, Rt};
-    use bb_transport::{Address, CallFuture, CallReply, Caller, LoadReport, Outgoing};
-
-    use super::*;
-    use crate::local::{LocalState, LocalStore};
-
-    /// A leader that answers every request with garbage after a millisecond.
-    struct Garbage {
-        rt: Rt,
-        requests: Cell<u32>,
-    }
-
-    impl Caller for Garbage {
-        fn call(&self, _: &Address, _: Outgoing) -> CallFuture {
-            self.requests.set(self.requests.get() + 1);
-            let rt = self.rt.clone();
-            Box::pin(async move {
-                rt.sleep(Duration::from_millis(1)).await;
-                Ok(CallReply { body: vec![0xff; 3], payload: None, vitals: LoadReport::default() })
-            })
-        }
-    }
-
-    #[test]
-    fn undecodable_lease_reply_is_retried_after_a_pause() {
-        let executor = Executor::simulated(1);
-        let rt = &executor.rt();
-        executor.block_on(async {
-            let node = NodeEntry { id: 1, address: "n1".to_owned(), ..NodeEntry::default() };
-            let map = ClusterMap { lease_ms: 3_000, nodes: vec![node], ..ClusterMap::default() };
-            let shared = Shared::new(rt, NodeId(1), "n1".into(), Incarnation(1), map, Tick(1000));
-            let map = shared.map();
-            let log = crate::test_log::empty(rt).await;
-            let leader = Rc::new(Garbage { rt: rt.clone(), requests: Cell::new(0) });
-            let membership = Rc::new(Membership {
-                rt: rt.clone(),
-                local: LocalStore::new(rt.clone(), log.clone(), LocalState::new(NodeId(1), &map)),
-                log,
-                caller: leader.clone(),
-                shared: Rc::new(shared),
-                voter: RefCell::default(),
-                history: RefCell::new(crate::MapHistory::new(&map)),
-                shards: RefCell::default(),
-                lifecycle: crate::Lifecycle::default(),
-                has_requested_down: std::cell::Cell::new(false),
-                changed: Notify::new(),
-                leader: Cell::default(),
-                backfilled: RefCell::default(),
-                outdating: RefCell::default(),
-                leading: RefCell::default(),
-                limits: bb_cluster::PlanLimits::default(),
-                reporting: RefCell::default(),
-                fetching: Cell::default(),
-            });
-            membership.lifecycle.join();
-            let _ = rt.timeout(RETRY_DELAY * 10, membership.renew_lease_loop()).await;
-            assert_eq!(leader.requests.get(), 10);
-        });
     }
 }

@@ -44,7 +44,7 @@ impl Membership {
     /// Runs one round. Returns the command that changes the impairments, for the caller to propose.
     pub(super) fn judge_impairments(&self, voter: &Rc<Voter>) -> Option<Command> {
         let term = voter.consensus.term();
-        if !self.shared.map().has_annex() || self.leading.borrow().term != term {
+        if self.leading.borrow().term != term {
             return None;
         }
         self.survey_faulty_links();
@@ -88,8 +88,7 @@ impl Membership {
         let elected_at = self.with_liveness_view(voter, |_, view| view.elected_at);
         let renewed_at = leading.leases.get(&node).and_then(|lease| lease.renewed_at);
         let links = leading.reports.faulty_links(&map, self.now());
-        map.has_annex()
-            && !leading.going_down.contains(&node)
+        !leading.going_down.contains(&node)
             && self.now()
                 < renewed_at.unwrap_or(elected_at) + probe_interval(&map) * VERDICT_INTERVALS
             && links.iter().any(|link| link.other_end(node.0) == Some(self.shared.node.0))

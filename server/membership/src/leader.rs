@@ -364,13 +364,7 @@ impl Membership {
         });
         match known {
             Some(known) => known.at = now,
-            None => leading.suspicions.push(Suspicion {
-                reporter,
-                node,
-                incarnation,
-                since: now,
-                at: now,
-            }),
+            None => leading.suspicions.push(Suspicion { reporter, node, incarnation, at: now }),
         }
         Ok(())
     }

@@ -8,8 +8,9 @@
 //! | `raft` | a voter: Raft storage, state machine and network |
 //! | `follower` | joining, lease renewal and map updates |
 //! | `moved_peers` | finding peers at new addresses without a Raft leader |
+//! | `new_commands` | enabling the stored formats before the join |
 //! | `annex` | distributing the annex of the map |
-//! | `domain` | the node's failure domain and its maintenance |
+//! | `domain` | the node's slice and failure domain, and the domain's maintenance |
 //! | `events` | recording and reading cluster events |
 //! | `propose` | sending commands to the leader |
 //! | `leader` | the tick, lease grants, failure detection and planning |
@@ -66,6 +67,8 @@ mod shutdown;
 mod starting;
 #[cfg(test)]
 mod test_log;
+#[cfg(test)]
+mod tests;
 mod voter_changes;
 
 use std::cell::{Cell, RefCell};
@@ -173,13 +176,27 @@ pub struct MembershipInit {
 impl Membership {
     /// Creates the service. It does not announce the node until [`Membership::start`].
     pub fn new(ctx: &Context, init: MembershipInit) -> Result<Rc<Self>, VoterError> {
-        let map = ctx.shared.map();
-        let membership = Rc::new(Self {
-            rt: ctx.rt.clone(),
-            log: ctx.log.clone(),
-            caller: ctx.caller.clone(),
-            shared: ctx.shared.clone(),
-            local: init.local,
+        let Context { rt, log, caller, shared, .. } = ctx.clone();
+        let membership = Self::without_voter(rt, log, caller, shared, init.local, init.limits);
+        membership.start_voter(init.raft_log)?;
+        Ok(membership)
+    }
+
+    fn without_voter(
+        rt: Rt,
+        log: Rc<Log>,
+        caller: Rc<dyn Caller>,
+        shared: Rc<Shared>,
+        local: Rc<LocalStore>,
+        limits: PlanLimits,
+    ) -> Rc<Self> {
+        let map = shared.map();
+        Rc::new(Self {
+            rt,
+            log,
+            caller,
+            shared,
+            local,
             voter: RefCell::default(),
             history: RefCell::new(MapHistory::new(&map)),
             shards: RefCell::default(),
@@ -190,12 +207,10 @@ impl Membership {
             backfilled: RefCell::default(),
             outdating: RefCell::default(),
             leading: RefCell::default(),
-            limits: init.limits,
+            limits,
             reporting: RefCell::default(),
             fetching: Cell::new(false),
-        });
-        membership.start_voter(init.raft_log)?;
-        Ok(membership)
+        })
     }
 
     /// Joins the cluster as a new incarnation, and then keeps `shards` in step with the map.

@@ -2,9 +2,7 @@
 
 use std::rc::Rc;
 
-use bb_cluster::{
-    AnnexChange, Change, Command, CommandResult, DeviceIncarnation, NodeIncarnation, Started,
-};
+use bb_cluster::{Change, Command, CommandResult, DeviceIncarnation, NodeIncarnation, Started};
 use bb_context::event_queue::unix_ms;
 use bb_mutants::Mutant;
 use bb_proto::cluster::{Propose, ProposeReply};
@@ -131,13 +129,9 @@ impl Membership {
                 .map_err(|error| Failure::new(Code::Invalid, error.to_string()))
         };
         let (command, state) = (parse(&bytes)?, voter.replicated.state());
-        let is_enabled = state.map.has_annex() || command.annex == Some(AnnexChange::Enable(()));
-        if !is_enabled && command.annex.is_some() {
-            return Err(Failure::new(Code::Invalid, "all servers must first run this release"));
-        }
         let bytes = Self::stamp_term(bytes, voter.consensus.term());
         let events = command.describe(&state, unix_ms(&voter.rt));
-        if !is_enabled || events.is_empty() {
+        if events.is_empty() {
             return Ok(bytes);
         }
         Ok(parse(&bytes)?.with_events(events).encode_command())
@@ -175,6 +169,7 @@ impl Membership {
 
     /// Announces this incarnation with `Started`. Fails if the node may never rejoin with this log.
     pub(super) async fn announce(self: &Rc<Self>) -> Result<(), String> {
+        self.enable_formats().await;
         self.enter_slice_early().await;
         self.enter_domain_early().await;
         let started = Started {

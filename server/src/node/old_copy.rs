@@ -68,9 +68,6 @@ enum Report {
 pub(super) async fn report_refusal(ctx: &Context) {
     let map = ctx.shared.map();
     let command = Command::annex(AnnexChange::OldCopy(ctx.shared.node.0));
-    if map.command_version < command.version {
-        return;
-    }
     let body = encode(&Propose { command: command.encode_command() });
     let tell = async |node: &NodeEntry| {
         let request =

@@ -58,7 +58,7 @@ pub(super) async fn run(shard: Weak<Rebalancer>, rt: Rt) {
         let Some(shard) = shard.upgrade() else { return };
         let (shared, map) = (&shard.env.shared, shard.env.shared.map());
         let is_first = map.data_nodes().next().is_some_and(|node| node.id == shared.node.0);
-        if !is_first || !map.has_annex() {
+        if !is_first {
             coordinator = Coordinator::default();
         } else if shared.lease.is_valid(map.epoch) && coordinator.is_due(&map, rt.now()) {
             let status = coordinator.poll(&shard.env, &map).await;

@@ -20,7 +20,6 @@ mod tests;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
-use std::time::Duration;
 
 use bb_context::Shared;
 use bb_context::authorize;
@@ -39,9 +38,6 @@ use self::tenure::Tenure;
 const BUDGET_DIVISOR: u64 = 4;
 const PARTITION_BYTES_MIN: u64 = 2 << 20;
 const PARTITION_BYTES_MAX: u64 = 64 << 20;
-/// The server that is upgraded last enables the format within this time.
-const FORMAT_WAIT: Duration = Duration::from_secs(2);
-const FORMAT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The transfer queues of one shard.
 pub(crate) struct TransferService {
@@ -106,7 +102,6 @@ impl TransferService {
             authorize::log_command(&request.peer, &command, &verdict);
         }
         verdict?;
-        self.await_format().await?;
         let partition = host.addressed(&request.header)?;
         if partition.id() != partition_of_user(uid, self.shared.map().partition_count()) {
             return Err(Failure::new(Code::Invalid, "the user's queue is in another partition"));
@@ -125,18 +120,6 @@ impl TransferService {
         let policy = user.with(|_, queue, _| queue.policy()).into();
         let is_authenticated = self.shared.security().is_some();
         Ok(Response::body(encode(&QueueReply { policy, is_authenticated, ..reply })))
-    }
-
-    async fn await_format(&self) -> Result<(), Failure> {
-        let deadline = self.rt.now() + FORMAT_WAIT;
-        while !self.shared.map().has_format_13() {
-            if self.rt.now() >= deadline {
-                let why = "transfers need this release on all servers; finish the upgrade";
-                return Err(Failure::errno(libc::EOPNOTSUPP, why));
-            }
-            self.rt.sleep(FORMAT_POLL_INTERVAL).await;
-        }
-        Ok(())
     }
 
     fn check_memory(&self, host: &PartitionHost) -> Result<(), Failure> {

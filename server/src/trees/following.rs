@@ -9,16 +9,14 @@ use bb_files::context::to_failure;
 use bb_files::fid_of;
 use bb_mutants::Mutant;
 use bb_namespace::write_back::TreeRef;
+use bb_proto::Failure;
 use bb_proto::meta::Credentials;
 use bb_proto::tree::{TreeBarrier, TreeState};
-use bb_proto::{Code, Failure};
 use futures_util::{StreamExt, stream};
 use std::time::Duration;
 
 /// How often the Raft leader checks the roots.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// During an upgrade, it asks all nodes for their release once in this many checks.
-const UPGRADE_ROUNDS: u64 = 10;
 /// A root that is moving again can escape one search.
 const SEARCHES: u32 = 3;
 /// The most entries beside the old name of a moved directory that a search examines.
@@ -32,7 +30,7 @@ fn join(directory: &[u8], name: &[u8]) -> Vec<u8> {
 impl TreeRegistry {
     /// On the Raft leader, checks the roots for as long as the server runs.
     pub(super) async fn watch_roots(self) {
-        for round in 0..=u64::MAX {
+        loop {
             self.ctx.rt.sleep(INTERVAL).await;
             let annex = self.ctx.shared.annex();
             if self.membership.leader() != Some(self.ctx.shared.node)
@@ -40,22 +38,20 @@ impl TreeRegistry {
             {
                 continue;
             }
-            if annex.has_format_16 {
-                self.follow_roots().await;
-            } else if round % UPGRADE_ROUNDS == 0 {
-                self.enable_format_16().await;
+            // A peer of protocol 21 starts a tree even if its own attempt has failed.
+            if let Err(failure) = self.enable_format_16().await {
+                tracing::debug!(%failure, "cannot enable format 16; will retry");
             }
+            self.follow_roots().await;
         }
     }
 
-    /// This has no effect until all servers are upgraded.
-    pub(super) async fn enable_format_16(&self) {
-        if !self.ctx.shared.annex().has_format_16
-            && let Err(failure) =
-                self.membership.change_annex(&Command::tree(TreeChange::EnableFormat16(()))).await
-        {
-            tracing::debug!(%failure, "cannot enable format 16 yet; will retry");
+    /// Without this command, a peer of protocol 21 neither follows a root nor forks a file.
+    pub(super) async fn enable_format_16(&self) -> Result<(), Failure> {
+        if self.ctx.shared.annex().has_format_16 {
+            return Ok(());
         }
+        self.membership.change_annex(&Command::tree(TreeChange::EnableFormat16(()))).await
     }
 
     /// Returns the trees that are not known to be at their paths afterwards.
@@ -87,9 +83,6 @@ impl TreeRegistry {
             || self.is_in_place(&tree).await?
         {
             return Ok(());
-        }
-        if !self.ctx.shared.annex().has_format_16 {
-            return Err(Failure::new(Code::Unsupported, "all servers must first run this release"));
         }
         self.write_back.view(tree.clone()).reroute().await?;
         self.membership.catch_up().await?;

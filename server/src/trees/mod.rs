@@ -139,7 +139,7 @@ impl TreeRegistry {
             self.write_back.check_root(&details.root, new.path == b"/").await?;
         }
         if new.write_back.is_some() {
-            self.enable_format_16().await;
+            self.enable_format_16().await?;
         }
         let start = Command::tree(TreeChange::Start(new.clone())).because(cause);
         self.membership.change_annex(&start).await?;

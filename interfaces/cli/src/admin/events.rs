@@ -160,10 +160,6 @@ impl Reader<'_> {
                 self.map = map;
             }
         }
-        if !self.map.has_annex() {
-            let why = "the cluster keeps events only after all its servers are upgraded";
-            return Err(CommandError::new(libc::EOPNOTSUPP, why));
-        }
         let why = "cannot read the events, because no Raft voter replies";
         let log = log.ok_or_else(|| CommandError::new(libc::EAGAIN, why))?;
         self.after = self.after.max(log.last);

@@ -62,11 +62,6 @@ pub async fn run(rt: &Rt, observer: &Observer, connection: &Connection, what: &R
             return FAILED;
         }
     };
-    if !view.map.has_annex() {
-        let why = "rebalancing is unavailable until all servers run this release";
-        report::error(CommandError::new(libc::EOPNOTSUPP, why));
-        return FAILED;
-    }
     let enable = (what.action != Action::Status).then_some(what.action == Action::Start);
     if enable.is_some() {
         let command = Command::annex(AnnexChange::Settings(AnnexSettings { rebalance: enable }));

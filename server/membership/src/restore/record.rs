@@ -9,7 +9,6 @@ use bb_cluster::{ClusterMap, ClusterState};
 
 const MAGIC: [u8; 4] = *b"BBRM";
 const VERSION: u32 = 2;
-/// The version while servers without the annex may have to read the file.
 const VERSION_MAP_ONLY: u32 = 1;
 
 fn name(map: &ClusterMap, generation: u64) -> String {
@@ -55,12 +54,7 @@ pub(super) async fn read(
 }
 
 fn encode(state: &ClusterState) -> Vec<u8> {
-    let (version, body) = if state.map.has_annex() {
-        (VERSION, state.encode_snapshot())
-    } else {
-        (VERSION_MAP_ONLY, state.map.encode_map())
-    };
-    Framing { magic: MAGIC, version }.encode(&body)
+    Framing { magic: MAGIC, version: VERSION }.encode(&state.encode_snapshot())
 }
 
 fn decode(bytes: &[u8]) -> Result<ClusterState, String> {
@@ -83,17 +77,22 @@ mod tests {
     #[test]
     fn record_round_trips_and_any_change_is_rejected() {
         let map = ClusterMap {
-            format: 1,
+            epoch: 1,
             cluster: vec![1; 16],
             bfs: vec![2; 16],
-            nodes: vec![NodeEntry::default()],
-            partitions: vec![PartitionEntry::default()],
+            nodes: vec![NodeEntry { id: 1, log: vec![3; 16], voter: 1, ..NodeEntry::default() }],
+            partitions: vec![PartitionEntry { config: 1, primary: 1, ..PartitionEntry::default() }],
             data: 1,
             region_log2: 26,
+            lease_ms: 3_000,
+            heartbeat_ms: 250,
+            suspect_ms: 2_000,
             ..ClusterMap::default()
         };
-        let state = ClusterState { map, ..ClusterState::default() };
+        let state = ClusterState::new(map, bb_proto::Tick(0)).expect("a valid map");
         let bytes = encode(&state);
+        let map_only = Framing { magic: MAGIC, version: VERSION_MAP_ONLY };
+        assert_eq!(decode(&map_only.encode(&state.map.encode_map())).as_ref(), Ok(&state));
         assert_eq!(decode(&bytes), Ok(state));
         for at in 0..bytes.len() {
             let mut changed = bytes.clone();
