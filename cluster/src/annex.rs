@@ -30,7 +30,7 @@ pub struct Annex {
     /// The broken links of which neither end can be excluded.
     #[prost(message, repeated, tag = "10")]
     pub unresolved_links: Vec<UnresolvedLink>,
-    /// A command for trees was applied, so an older server must refuse the stored annex.
+    /// A command for trees was applied. Each of these flags raises the version of the stored annex.
     #[prost(bool, tag = "11")]
     pub has_format_10: bool,
     /// The trees, sorted by path.
@@ -39,7 +39,7 @@ pub struct Annex {
     /// An administrator has forbidden new trees.
     #[prost(bool, tag = "13")]
     pub forbids_trees: bool,
-    /// A command of format 12 was applied, so an older server must refuse the stored annex.
+    /// A command of format 12 was applied.
     #[prost(bool, tag = "14")]
     pub has_format_12: bool,
     /// The rules for quality of service. Absent until the first.
@@ -48,39 +48,35 @@ pub struct Annex {
     /// The setting `job-retention`. Negative: never.
     #[prost(sint64, optional, tag = "16", default = "604800")]
     pub job_retention_seconds: Option<i64>,
-    /// Format 13 was enabled, so an older server must refuse the stored annex.
+    /// Format 13 was enabled.
     #[prost(bool, tag = "17")]
     pub has_format_13: bool,
-    /// A write-back tree was started, so an older server must refuse the stored annex.
+    /// A write-back tree was started, or format 16 was enabled for one.
     #[prost(bool, tag = "18")]
     pub has_format_14: bool,
-    /// The setting `sync-age`. Negative: never. If it is present, an older server must refuse the
-    /// stored annex (format 15).
+    /// The setting `sync-age`. Negative: never. Absent before format 15.
     #[prost(sint64, optional, tag = "19", default = "-1")]
     pub sync_age_seconds: Option<i64>,
-    /// Write-back trees may move and fork files, so an older server must refuse the stored annex.
+    /// Write-back trees may move and fork files.
     #[prost(bool, tag = "20")]
     pub has_format_16: bool,
-    /// See [`Self::domains`]. If it is present, an older server must refuse the stored annex
-    /// (format 17).
+    /// See [`Self::domains`]. Absent before format 17.
     #[prost(message, optional, tag = "21")]
     pub domain_record: Option<crate::DomainRecord>,
-    /// File records may have fences, so an older server must refuse the stored annex.
+    /// File records may have fences.
     #[prost(bool, tag = "22")]
     pub has_format_19: bool,
-    /// See [`Self::former_replicas`]. If it is present, an older server must refuse the stored annex
-    /// (format 20).
+    /// See [`Self::former_replicas`]. Absent before format 20.
     #[prost(message, optional, tag = "23")]
     pub former_record: Option<crate::FormerReplicas>,
     /// An administrator has ordered all servers to stop, and no server has started since. No node
     /// is marked down or ejected automatically meanwhile.
     #[prost(bool, tag = "24")]
     pub is_stopping: bool,
-    /// File records may have owners, so an older server must refuse the stored annex.
+    /// File records may have owners.
     #[prost(bool, tag = "25")]
     pub has_format_21: bool,
-    /// The setting `directory-leases`. If it is present, an older server must refuse the stored
-    /// annex (format 22).
+    /// The setting `directory-leases`. Absent before format 22.
     #[prost(message, optional, tag = "26")]
     pub directory_leases: Option<DirectoryLeases>,
 }
@@ -225,10 +221,10 @@ pub enum AnnexChange {
     /// Starts or ends the maintenance of a failure domain.
     #[prost(message, tag = "59")]
     StopDomain(crate::StopDomain),
-    /// Records that every node can read format version 19. Only older servers propose it.
+    /// Records that every node can read format version 19. Only stored Raft logs have it.
     #[prost(message, tag = "60")]
     EnableFormat19(()),
-    /// Records that every node can read format version 20. Only older servers propose it.
+    /// Records that every node can read format version 20. Only stored Raft logs have it.
     #[prost(message, tag = "61")]
     EnableFormat20(()),
     /// Outdates the former replicas of some partitions, so that their primaries may commit.

@@ -13,9 +13,9 @@ use crate::trees::{TreeChange, TreeCommand};
 
 /// Version of the command encoding. A voter cannot apply a newer command, and must not skip it.
 pub const COMMAND_VERSION: u32 = 18;
-/// The version that every release which supports rolling upgrades can apply.
+/// The version of most changes of the map.
 const BASE_VERSION: u32 = 3;
-/// The version of [`Command::enable_format_8`].
+/// The version of [`Command::format_8`].
 pub(crate) const FORMAT_8_VERSION: u32 = 5;
 /// The version of [`AnnexChange`], and of any command with events.
 pub(crate) const ANNEX_VERSION: u32 = 6;
@@ -59,8 +59,7 @@ pub struct Command {
     /// The proposer's Raft term, if the command must be rejected in any other term; otherwise 0.
     #[prost(uint64, tag = "12")]
     pub term: u64,
-    /// See [`Command::enable_format_8`]. It counts only without a `change`. The client library
-    /// exports [`Change`], so a new variant there would break programs.
+    /// Enables format 8, if there is no `change`. Only stored Raft logs have it.
     #[prost(message, optional, tag = "27")]
     pub format_8: Option<()>,
     /// Why the command is proposed. The leader copies this into the first event; voters ignore it.
@@ -156,8 +155,7 @@ impl Change {
         }
     }
 
-    /// Whether `map` shows that every node can apply this change. If it does not, the proposer must
-    /// ask all nodes first, because the change would stop a voter of an older release.
+    /// Whether `map` shows that every node can apply this change.
     pub fn is_known_to(&self, map: &ClusterMap) -> bool {
         self.version() <= map.command_version.max(BASE_VERSION)
     }
@@ -501,11 +499,6 @@ impl Command {
         Self { version: change.version(), change: Some(change), term, ..Self::default() }
     }
 
-    /// Records that every node can read format version 8, which servers may write from then on.
-    pub fn enable_format_8() -> Self {
-        Self { version: FORMAT_8_VERSION, format_8: Some(()), ..Self::default() }
-    }
-
     /// Creates a command for the annex that is valid in any term. See [`ClusterMap::has_annex`].
     pub fn annex(change: AnnexChange) -> Self {
         let version = match &change {
@@ -551,7 +544,7 @@ impl Command {
         Self { cause: cause.into(), ..self }
     }
 
-    /// Attaches events. This raises the version, because an older voter would drop them silently.
+    /// Attaches events, which exist from the version of the annex on.
     #[must_use]
     pub fn with_events(self, events: Vec<Event>) -> Self {
         Self { version: self.version.max(ANNEX_VERSION), events, ..self }

@@ -4,7 +4,6 @@
 mod annex;
 mod check;
 mod command;
-mod compat;
 mod delta;
 mod describe;
 mod diagnose;
@@ -51,7 +50,6 @@ pub use command::{
     Tick, VoterChange, Voters,
 };
 pub use command::{RecoverPartitions, RecreatedPartition};
-pub use compat::Apart;
 pub use delta::MapDelta;
 pub use diagnose::{Diagnosis, SLOW_LOG_US_MIN, Verdict, diagnose};
 pub use domains::{

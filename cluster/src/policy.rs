@@ -5,7 +5,7 @@ use prost::Message;
 
 use crate::setting::{Setting, Storage, Unit};
 
-/// A row has the name with its aliases, the [`Unit`], the help text, and one of these:
+/// A row has the name, the [`Unit`], the help text, and one of these:
 ///
 /// - `policy(..)` declares a field of [`Policy`]. The client library exports that type, so a
 ///   new setting belongs in the annex.
@@ -13,7 +13,7 @@ use crate::setting::{Setting, Storage, Unit};
 /// - `other(..)` gives any [`Storage`].
 macro_rules! settings {
     ($(
-        $name:literal $(| $alias:literal)*, $unit:ident, $help:literal,
+        $name:literal, $unit:ident, $help:literal,
         $(
             $(#[$doc:meta])+
             policy($field:ident: $type:ident, $wire:ident, tag = $tag:tt, default = $default:tt)
@@ -49,7 +49,6 @@ macro_rules! settings {
         /// All settings, in the order in which they are shown.
         pub static SETTINGS: &[Setting] = &[$(Setting {
             name: $name,
-            aliases: &[$($alias),*],
             help: $help,
             unit: Unit::$unit,
             $(storage: Storage::Policy {
@@ -77,7 +76,7 @@ settings! {
     "How devices are chosen for new parity groups: least-loaded or deterministic",
     other(Storage::Placement);
 
-    "metadata-backups" | "backups", Backups,
+    "metadata-backups", Backups,
     "Backups of each metadata partition; at least K",
     map(backups);
 
@@ -176,10 +175,10 @@ settings! {
     other(Storage::Fixed(|map| (1 << map.region_log2) >> 20));
 }
 
-/// Finds a setting by its name or an alias, in any letter case and with `_` for `-`.
+/// Finds a setting by its name, in any letter case and with `_` for `-`.
 pub fn setting_named(name: &str) -> Option<&'static Setting> {
     let name = name.to_ascii_lowercase().replace('_', "-");
-    SETTINGS.iter().find(|setting| setting.name == name || setting.aliases.contains(&&*name))
+    SETTINGS.iter().find(|setting| setting.name == name)
 }
 
 #[cfg(test)]

@@ -96,8 +96,6 @@ pub(crate) enum Storage {
 pub struct Setting {
     /// The name in commands, in JSON and in the log.
     pub name: &'static str,
-    /// Other names that commands accept.
-    pub aliases: &'static [&'static str],
     /// One line for `--help`.
     pub help: &'static str,
     /// The meaning of its value.

@@ -34,7 +34,7 @@ const VERSION_WITHOUT_TRANSFERS: u32 = 4;
 const VERSION_WITHOUT_RULES: u32 = 3;
 /// The version until the first command for trees.
 const VERSION_WITHOUT_TREES: u32 = 2;
-/// The version until the annex is enabled, while older voters must still read the snapshots.
+/// The version until the annex is enabled.
 const VERSION_WITHOUT_ANNEX: u32 = 1;
 
 /// The state that commands change. It is byte-identical on voters that applied the same commands.
@@ -159,7 +159,7 @@ pub(crate) fn lease_ms(map: &ClusterMap) -> u64 {
     u64::from(map.lease_ms) + u64::from(map.drift_ms)
 }
 
-/// Fills in the fields that an older release or a format plan left unset.
+/// Fills in the fields that a map of an early format or a format plan leaves unset.
 pub(crate) fn with_defaults(mut map: ClusterMap) -> ClusterMap {
     let above = |highest: Option<u32>| highest.map_or(1, |id| id.saturating_add(1));
     map.format = crate::map::FORMAT_VERSION;

@@ -395,7 +395,7 @@ impl Annex {
 }
 
 impl TreeChange {
-    /// True if a release without write-back trees cannot apply the change.
+    /// True if the change needs format 14, which has write-back trees.
     pub(crate) const fn is_write_back(&self) -> bool {
         matches!(
             self,

@@ -37,15 +37,13 @@ impl Rebuild {
             repaired_blocks: sum(|r| r.repaired_blocks),
             bytes_per_second: sum(|r| r.bytes_per_second),
         };
-        // A server of an earlier release reports neither unmap nor the rebuild.
-        let has_old_server = replies.iter().any(|status| status.unmap.is_none());
         // Most map changes only move partitions. Without a failed or draining device, counts from
         // before such a change cannot be too low.
         let needs_this_epoch = (map.devices.iter())
             .any(|device| device.state() == DeviceState::Failed || map.is_draining(device));
         let is_current = counts.partitions >= map.partition_count()
             && (counts.epoch >= map.epoch || !needs_this_epoch);
-        Self { counts, is_current: is_current || has_old_server }
+        Self { counts, is_current }
     }
 
     /// Whether blocks are waiting for the rebuild, or cannot be rebuilt.

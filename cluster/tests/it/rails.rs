@@ -56,7 +56,6 @@ fn a_start_with_invalid_rails_changes_nothing() {
 
 #[test]
 fn a_map_encoded_without_the_rails_field_decodes() {
-    // Written by a release that had no rails.
     let map = ClusterMap::decode_map(include_bytes!("../../fuzz/corpus/maps/good-four")).unwrap();
     assert_eq!(map.rails(), [("127.0.0.1:7000", &[][..])]);
 }

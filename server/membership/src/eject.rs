@@ -387,7 +387,7 @@ impl Membership {
         let asked = map.data_nodes().filter(has_replied);
         let calls = asked.map(|other| self.ask_about(other, Kind::RebuildDemand, &question));
         let replies: Option<Vec<RebuildDemand>> = join_all(calls).await.into_iter().collect();
-        // Without all replies, as from older servers, only the totals are compared.
+        // Without all replies, only the totals are compared.
         let total = RebuildDemand { bytes: held_bytes, ..RebuildDemand::default() };
         let demand = replies.map_or(total, RebuildDemand::sum);
         RebuildSpace::of(map, node.id, &demand, statuses).shortfall_bytes > 0

@@ -36,13 +36,13 @@ struct LocalRecord {
     /// From version 2 on.
     #[prost(uint32, optional, tag = "6")]
     shards: Option<u32>,
-    /// A release that ignores this field only writes smaller chunks, so it needs no new version.
+    /// Absent for the default chunk size. It does not raise the version.
     #[prost(uint32, optional, tag = "7")]
     chunk_log2: Option<u32>,
     /// From version 3 on. It has trees from version 4 on, and QoS rules from version 5 on.
     #[prost(message, optional, tag = "8")]
     annex: Option<Annex>,
-    /// See [`LocalState::mark`]. A release that ignores this field does not use it.
+    /// See [`LocalState::mark`]. It does not raise the version.
     #[prost(uint64, optional, tag = "9")]
     mark: Option<u64>,
 }
@@ -89,7 +89,7 @@ impl LocalState {
         self.shards.unwrap_or(1)
     }
 
-    /// The oldest version that has all fields in use. An older release must refuse the record.
+    /// The oldest version that has all fields in use.
     const fn version(&self) -> u32 {
         match (&self.annex, self.shards) {
             (Some(annex), _) if annex.directory_leases.is_some() => FORMAT_VERSION,

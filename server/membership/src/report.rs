@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_proto::observations::Report;
-use bb_proto::{Code, Failure, Kind, NodeId};
+use bb_proto::{Failure, Kind, NodeId};
 use futures_util::future::join;
 
 use super::Membership;
@@ -54,10 +54,7 @@ impl Membership {
         if has_moved || !self.has_broken_links() {
             return Ok(());
         }
-        match self.call_leader(Kind::Report, &self.own_report()).await {
-            Err(failure) if failure.kind() != Code::Unsupported => Err(failure),
-            _ => Ok(()),
-        }
+        self.call_leader(Kind::Report, &self.own_report()).await.map(drop)
     }
 
     /// Makes this process exit because it was marked down. Its successor will not know which links

@@ -109,14 +109,14 @@ impl Shard {
     }
 
     async fn check_partitions(&self, plan: &Plan, partitions: BTreeMap<u32, u64>) {
-        let check = async |(id, born): (u32, u64)| {
-            match self.check_partition(plan, PartitionId(id)).await {
-                // A server of an earlier release cannot list the blocks.
-                Err(failure) if failure.kind() != Code::Unsupported => {
-                    tracing::debug!(partition = id, %failure, "cannot check blocks; will retry");
-                }
-                _ => drop(self.block_check.checked.borrow_mut().insert(id, born)),
+        let check = async |(id, born): (u32, u64)| match self
+            .check_partition(plan, PartitionId(id))
+            .await
+        {
+            Err(failure) => {
+                tracing::debug!(partition = id, %failure, "cannot check blocks; will retry");
             }
+            Ok(()) => drop(self.block_check.checked.borrow_mut().insert(id, born)),
         };
         stream::iter(partitions).for_each_concurrent(PARTITIONS_IN_FLIGHT, check).await;
     }

@@ -168,9 +168,6 @@ pub enum StartError {
 /// How long a stopping server waits for its last notes on the backing file system.
 const LAST_NOTES_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Former name of [`Shard`].
-pub type Node = Shard;
-
 /// A running shard: its ring of the commit log, its devices and its partitions. The first shard
 /// also runs the membership service, and speaks for the node.
 pub struct Shard {
