@@ -8,7 +8,7 @@ use bb_proto::meta::{decode, encode};
 use bb_proto::{Code, Failure};
 use bb_transport::Incoming;
 
-use super::Membership;
+use crate::Membership;
 
 impl Membership {
     /// Forwards an administrator's command to the leader. This node has the resulting map when it
@@ -23,7 +23,7 @@ impl Membership {
         let Some(action) = command.admin_action() else {
             return Err(Failure::new(Code::Denied, "only servers may propose this change"));
         };
-        self.check_supported(&command).await?;
+        self.env.check_supported(&command).await?;
         // Only servers write the event log.
         let command = Command { events: Vec::new(), ..command }
             .because(format!("requested from host {}", request.peer.host));
@@ -32,7 +32,7 @@ impl Membership {
             tracing::info!(action, reason = executed.rejection, "the cluster rejected the command");
         }
         self.fetch_map(None).await;
-        Ok(ProposeReply { epoch: self.shared.map().epoch, outcome: encode(&executed) })
+        Ok(ProposeReply { epoch: self.env.shared.map().epoch, outcome: encode(&executed) })
     }
 }
 

@@ -11,7 +11,8 @@ use bb_transport::Role;
 use futures_util::future::LocalBoxFuture;
 use prost::Message;
 
-use super::{Membership, ViewChange};
+use crate::Membership;
+use crate::shards::ViewChange;
 
 impl Membership {
     /// Applies a command for trees or rules. Afterwards this node's annex shows its effect.
@@ -21,7 +22,7 @@ impl Membership {
         command: &'a Command,
     ) -> LocalBoxFuture<'a, Result<(), Failure>> {
         boxed(|| async move {
-            self.check_supported(command).await?;
+            self.env.check_supported(command).await?;
             let rejection = self.apply_and_fetch(command).await?.rejection;
             if rejection.is_empty() { Ok(()) } else { Err(Failure::errno(libc::EINVAL, rejection)) }
         })
@@ -39,7 +40,7 @@ impl Membership {
         let reply: ProposeReply = decode(&self.call_leader(Kind::Propose, &request).await?)?;
         self.update_map().await;
         // Before it has joined, a node has its stored map but no annex.
-        if !self.has_joined() || self.shared.map().epoch < reply.epoch {
+        if !self.env.lifecycle.has_joined() || self.env.shared.map().epoch < reply.epoch {
             return Err(Failure::new(Code::Busy, "this node has an older cluster map"));
         }
         decode(&reply.outcome)
@@ -47,8 +48,8 @@ impl Membership {
 
     /// Installs `annex` on all shards, if it is newer than the current one.
     pub(super) fn install_annex(&self, annex: &Annex) {
-        if annex.epoch > self.shared.annex().epoch {
-            self.shared.set_annex(annex.clone());
+        if annex.epoch > self.env.shared.annex().epoch {
+            self.env.shared.set_annex(annex.clone());
             self.local.persist_annex(annex);
             self.publish(ViewChange { map: true, ..ViewChange::default() });
             if self.must_stop_for_maintenance() {
@@ -73,7 +74,7 @@ impl Membership {
         role: Role,
     ) -> GetMapReply {
         let Some(known) = known else { return reply };
-        let mut annex = self.shared.annex();
+        let mut annex = self.env.shared.annex();
         // A node that has just started has only its stored map, which needs the stored annex.
         if annex.epoch == 0 {
             annex = Rc::new(self.local.annex());

@@ -10,7 +10,7 @@ use bb_proto::fencing::FencingWait;
 use bb_runtime::boxed;
 use futures_util::future::LocalBoxFuture;
 
-use super::Membership;
+use crate::Membership;
 
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 /// A new leader has the reports of all nodes after this many rounds.
@@ -25,10 +25,10 @@ impl Membership {
     #[inline(never)]
     pub fn report_blockers(self: Rc<Self>) -> LocalBoxFuture<'static, ()> {
         boxed(|| async move {
-            let (process, mut rounds_led) = (&self.shared.process_wide, 0);
-            while !self.lifecycle.is_stopped() {
-                self.rt.sleep(ROUND_INTERVAL).await;
-                let mut waits = process.fencing.waits.status(self.rt.now());
+            let (process, mut rounds_led) = (&self.env.shared.process_wide, 0);
+            while !self.env.lifecycle.is_stopped() {
+                self.env.rt.sleep(ROUND_INTERVAL).await;
+                let mut waits = process.fencing.waits.status(self.env.rt.now());
                 waits.truncate(REPORTED_MAX);
                 process.observations.update(|own| own.fencing_waits = waits);
                 rounds_led = if self.leading_voter().is_ok() { rounds_led + 1 } else { 0 };
@@ -43,8 +43,9 @@ impl Membership {
     }
 
     fn blockers_update(&self, with_counts: bool) -> Option<Command> {
-        let (map, annex, leading) = (self.shared.map(), self.shared.annex(), self.leading.borrow());
-        let reports = leading.reports.current(&map, self.now());
+        let (map, annex, leading) =
+            (self.env.shared.map(), self.env.shared.annex(), self.leading.borrow());
+        let reports = leading.reports.current(&map, self.env.now());
         let all = sum(reports.flat_map(|(_, report)| &report.fencing_waits));
         let old = &annex.fencing.blockers;
         let key = |wait: &FencingWait| {

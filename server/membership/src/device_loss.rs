@@ -3,20 +3,15 @@
 //! A node reports such a device in its status before it asks for the others' status. Of two nodes
 //! that decide at the same time, at least one therefore counts the other's device as missing.
 
-use std::time::Duration;
-
 use bb_cluster::{ClusterMap, DeviceState, NodeEntry};
-use bb_proto::meta::{NodeStatus, StatusRequest, decode, encode};
+use bb_proto::DeviceId;
+use bb_proto::meta::NodeStatus;
 use bb_proto::rebuild::{Risk, RiskReply};
-use bb_proto::{DeviceId, Kind, ServiceClass};
 use bb_runtime::boxed;
-use bb_transport::{Address, Outgoing};
 use futures_util::future::{LocalBoxFuture, join_all};
 
-use super::Membership;
-
-/// A status waits up to a second for the backing file system.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+use crate::Membership;
+use crate::env::Env;
 
 /// The effect of giving up a stopped device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -36,9 +31,9 @@ impl Membership {
     #[inline(never)]
     pub fn judge_device_loss(&self, device: DeviceId) -> LocalBoxFuture<'_, DeviceLoss> {
         boxed(|| async move {
-            let map = self.shared.map();
+            let map = self.env.shared.map();
             let replies =
-                join_all(map.data_nodes().map(|node| self.stopped_devices(&map, node))).await;
+                join_all(map.data_nodes().map(|node| self.env.stopped_devices(&map, node))).await;
             let Some(by_node) = replies.into_iter().collect::<Option<Vec<_>>>() else {
                 return DeviceLoss::Unknown;
             };
@@ -65,28 +60,15 @@ impl Membership {
     #[inline(never)]
     pub fn complete_risk(&self, devices: Vec<u32>) -> LocalBoxFuture<'_, Option<RiskReply>> {
         boxed(|| async move {
-            let map = self.shared.map();
+            let map = self.env.shared.map();
             let question = Risk { devices };
             let replies =
-                join_all(map.data_nodes().map(|node| self.ask_risk(node, &question))).await;
+                join_all(map.data_nodes().map(|node| self.env.ask_risk(node, &question))).await;
             let risk = RiskReply::sum(
                 replies.into_iter().flatten().filter(|reply| reply.epoch >= map.epoch),
             );
             (risk.partitions.len() == map.partitions.len()).then_some(risk)
         })
-    }
-
-    /// The devices of `node` that are active in `map` but do not serve, if the node replies.
-    async fn stopped_devices(&self, map: &ClusterMap, node: &NodeEntry) -> Option<Vec<u32>> {
-        Some(stopped_devices(map, &self.ask_status(node).await?))
-    }
-
-    /// The status of `node`, if that node replies.
-    pub(super) async fn ask_status(&self, node: &NodeEntry) -> Option<NodeStatus> {
-        let body = encode(&StatusRequest { passive: true });
-        let request = Outgoing::new(Kind::NodeStatus, ServiceClass::Control, STATUS_TIMEOUT, body);
-        let reply = self.caller.call(&Address::from(node.address.as_str()), request).await.ok()?;
-        decode::<NodeStatus>(&reply.body).ok().filter(|status| status.node == node.id)
     }
 }
 
@@ -100,4 +82,15 @@ pub(super) fn stopped_devices(map: &ClusterMap, status: &NodeStatus) -> Vec<u32>
         .iter()
         .filter(|entry| entry.node == status.node && entry.state() == DeviceState::Active);
     active.map(|entry| entry.id).filter(|id| !serves(*id)).collect()
+}
+
+impl Env {
+    /// The devices of `node` that are active in `map` but do not serve, if the node replies.
+    pub(crate) async fn stopped_devices(
+        &self,
+        map: &ClusterMap,
+        node: &NodeEntry,
+    ) -> Option<Vec<u32>> {
+        Some(stopped_devices(map, &self.ask_status(node).await?))
+    }
 }

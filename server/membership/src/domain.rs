@@ -6,7 +6,7 @@ use std::time::Duration;
 use bb_cluster::{AnnexChange, Change, Command, SetDomain, SetSlice};
 use bb_runtime::Backoff;
 
-use super::Membership;
+use crate::Membership;
 
 const SLICE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_MIN: Duration = Duration::from_secs(1);
@@ -15,8 +15,8 @@ const RETRY_MAX: Duration = Duration::from_secs(10);
 impl Membership {
     /// The change that enters this node's configured slice, if the map has another.
     fn slice_change(&self) -> Option<Change> {
-        let (node, slice) = (self.shared.node, &self.shared.slice);
-        let is_entered = self.shared.map().node(node).is_none_or(|entry| entry.slice == *slice);
+        let (node, slice) = (self.env.shared.node, &self.env.shared.slice);
+        let is_entered = self.env.shared.map().node(node).is_none_or(|entry| entry.slice == *slice);
         (!is_entered).then(|| Change::SetSlice(SetSlice { node: node.0, slice: slice.clone() }))
     }
 
@@ -33,19 +33,20 @@ impl Membership {
             return;
         }
         let this = self.clone();
-        self.rt.spawn(async move {
+        self.env.rt.spawn(async move {
             while let Some(change) = this.slice_change() {
                 this.change_map(change).await;
-                this.rt.sleep(SLICE_RETRY_INTERVAL).await;
+                this.env.rt.sleep(SLICE_RETRY_INTERVAL).await;
             }
         });
     }
 
     /// The command that enters the configured domain, if the annex has another.
     fn domain_command(&self) -> Option<Command> {
-        let wanted = SetDomain { node: self.shared.node.0, domain: self.shared.domain.clone() };
+        let wanted =
+            SetDomain { node: self.env.shared.node.0, domain: self.env.shared.domain.clone() };
         let differs =
-            self.shared.annex().domains().name(wanted.node).unwrap_or("") != wanted.domain;
+            self.env.shared.annex().domains().name(wanted.node).unwrap_or("") != wanted.domain;
         differs.then(|| Command::annex(AnnexChange::SetDomain(wanted)))
     }
 
@@ -60,28 +61,28 @@ impl Membership {
     pub(super) fn enter_domain(self: &Rc<Self>) {
         let Some(command) = self.domain_command() else { return };
         let this = self.clone();
-        self.rt.spawn(async move {
+        self.env.rt.spawn(async move {
             let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
             let mut has_warned = false;
             while let Err(failure) = this.change_annex(&command).await {
                 if !std::mem::replace(&mut has_warned, true) {
                     tracing::warn!(%failure, "the node cannot enter its domain yet; will retry");
                 }
-                this.rt.sleep(backoff.pause()).await;
+                this.env.rt.sleep(backoff.pause()).await;
             }
         });
     }
 
     pub(super) fn must_stop_for_maintenance(&self) -> bool {
-        let annex = self.shared.annex();
-        let order = annex.domains().maintenance.get(&self.shared.node.0);
-        order.is_some_and(|order| order.incarnation == self.shared.incarnation.0)
+        let annex = self.env.shared.annex();
+        let order = annex.domains().maintenance.get(&self.env.shared.node.0);
+        order.is_some_and(|order| order.incarnation == self.env.shared.incarnation.0)
             || self.is_cluster_stopping()
     }
 
     /// Whether all servers must stop. The start of this process has ended any earlier order.
     pub(super) fn is_cluster_stopping(&self) -> bool {
-        self.has_joined() && self.shared.annex().is_stopping
+        self.env.lifecycle.has_joined() && self.env.shared.annex().is_stopping
     }
 
     /// Waits until an administrator stops this node's domain or the whole cluster. The caller then

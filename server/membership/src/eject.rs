@@ -23,17 +23,15 @@ use bb_proto::meta::{NodeStatus, decode, encode};
 use bb_proto::rebuild::{RebuildDemand, Risk, RiskReply};
 use bb_proto::{Code, Failure, Kind, NodeId, ServiceClass};
 use bb_runtime::{Instant, boxed};
-use bb_transport::{Address, CallError, Incoming, Outgoing, Role};
+use bb_transport::{CallError, Incoming, Outgoing, Role};
 use futures_util::future::{Either, LocalBoxFuture, join_all, select};
 
-use super::device_loss::stopped_devices;
-use super::raft::voter::Voter;
-use super::{Membership, RETRY_DELAY};
+use crate::device_loss::stopped_devices;
+use crate::raft::voter::Voter;
+use crate::{Membership, RETRY_DELAY};
 
 /// How long a survey is repeated while it is incomplete. It covers a failover.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a node may take to scan its groups.
-const RISK_TIMEOUT: Duration = Duration::from_secs(30);
 /// The leader starts no further step of an ejection after this time.
 const EJECT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a node waits for the leader's reply.
@@ -106,11 +104,11 @@ impl Membership {
         request: Eject,
     ) -> LocalBoxFuture<'_, Result<EjectReply, Failure>> {
         boxed(|| async move {
-            let mut deadline = self.rt.now() + LEADER_TIMEOUT;
+            let mut deadline = self.env.rt.now() + LEADER_TIMEOUT;
             loop {
-                let began = self.rt.now();
+                let began = self.env.rt.now();
                 let result = match self.leader() {
-                    Some(leader) if leader != self.shared.node => {
+                    Some(leader) if leader != self.env.shared.node => {
                         self.forward(leader, request).await
                     }
                     _ => self.eject_as_leader(request).await,
@@ -120,11 +118,11 @@ impl Membership {
                     result => return result,
                 }
                 // The time that a former leader has worked on the request does not count.
-                deadline = deadline + self.rt.now().since(began);
-                if self.rt.now() >= deadline {
+                deadline = deadline + self.env.rt.now().since(began);
+                if self.env.rt.now() >= deadline {
                     return Err(Failure::new(Code::Busy, "the cluster has no Raft leader"));
                 }
-                self.rt.sleep(RETRY_DELAY).await;
+                self.env.rt.sleep(RETRY_DELAY).await;
             }
         })
     }
@@ -153,15 +151,15 @@ impl Membership {
     /// Fails with [`Code::NotLeader`] if `leader` is unreachable or is replaced meanwhile.
     async fn forward(&self, leader: NodeId, request: Eject) -> Result<EjectReply, Failure> {
         let lost = || Failure::new(Code::NotLeader, "");
-        let address = self.shared.address_of(leader).ok_or_else(lost)?;
+        let address = self.env.shared.address_of(leader).ok_or_else(lost)?;
         let outgoing =
             Outgoing::new(Kind::Eject, ServiceClass::Control, FORWARD_TIMEOUT, encode(&request));
         let replaced = async {
             while self.leader() == Some(leader) {
-                self.rt.sleep(RETRY_DELAY).await;
+                self.env.rt.sleep(RETRY_DELAY).await;
             }
         };
-        match select(self.caller.call(&address, outgoing), pin!(replaced)).await {
+        match select(self.env.caller.call(&address, outgoing), pin!(replaced)).await {
             Either::Left((Ok(reply), _)) => decode(&reply.body),
             Either::Left((Err(CallError::Refused(failure, _)), _)) => Err(failure),
             Either::Left((Err(CallError::TimedOut), _)) => {
@@ -179,8 +177,8 @@ impl Membership {
         }
         // A task of its own, because the caller may be the node that has to stop.
         let this = self.clone();
-        let task = self.rt.spawn(async move {
-            let deadline = this.rt.now() + EJECT_TIMEOUT;
+        let task = self.env.rt.spawn(async move {
+            let deadline = this.env.rt.now() + EJECT_TIMEOUT;
             while this.leading.borrow().ejections.current.is_some() {
                 this.pause(&voter, term, deadline).await?;
             }
@@ -209,7 +207,7 @@ impl Membership {
             if judged.node.has_left() || judged.verdict.is_err() {
                 return Ok(judged.reply());
             }
-            if node == self.shared.node {
+            if node == self.env.shared.node {
                 tracing::info!("this node is to be ejected; transferring Raft leadership");
                 // Ends with `NotLeader`, and the caller turns to the successor.
                 loop {
@@ -282,7 +280,7 @@ impl Membership {
 
     /// Surveys the cluster until it has settled, and judges.
     async fn judge(&self, voter: &Voter, term: u64, request: Eject) -> Result<Judgement, Failure> {
-        let (mode, deadline) = (mode_of(request), self.rt.now() + SETTLE_TIMEOUT);
+        let (mode, deadline) = (mode_of(request), self.env.rt.now() + SETTLE_TIMEOUT);
         voter.consensus.read_barrier().await.map_err(|_| self.not_leader())?;
         loop {
             let map = voter.replicated.state().map.clone();
@@ -304,10 +302,10 @@ impl Membership {
             self.check_term(voter, term)?;
             let verdict = survey.judge(&map, &node, mode);
             let ignores_risk = mode == EjectMode::Forced && !request.preview && verdict.is_ok();
-            if ignores_risk || survey.is_settled(&map, &node) || self.rt.now() >= deadline {
+            if ignores_risk || survey.is_settled(&map, &node) || self.env.rt.now() >= deadline {
                 return Ok(Judgement { map, node, survey, loss, verdict });
             }
-            self.rt.sleep(2 * RETRY_DELAY).await;
+            self.env.rt.sleep(2 * RETRY_DELAY).await;
         }
     }
 
@@ -320,9 +318,9 @@ impl Membership {
     ) -> EjectSurvey {
         let greet = async |other: &NodeEntry| {
             // The heartbeat also proves that no other node has taken the address.
-            let heartbeat = self.heartbeat(other.id, other.incarnation);
-            self.call_node(other.node_id(), Kind::Heartbeat, &heartbeat).await.ok()?;
-            self.ask_status(other).await
+            let heartbeat = self.env.heartbeat(other.id, other.incarnation);
+            self.env.call_node(other.node_id(), Kind::Heartbeat, &heartbeat).await.ok()?;
+            self.env.ask_status(other).await
         };
         let replies = join_all(map.nodes.iter().filter(|other| other.is_active()).map(greet)).await;
         let statuses: Vec<NodeStatus> = replies.into_iter().flatten().collect();
@@ -330,7 +328,7 @@ impl Membership {
         let risk_of = async |devices: Vec<u32>| {
             let question = Risk { devices };
             let asked = map.data_nodes().filter(|other| reachable.contains(&other.id));
-            let replies = join_all(asked.map(|other| self.ask_risk(other, &question))).await;
+            let replies = join_all(asked.map(|other| self.env.ask_risk(other, &question))).await;
             // A node with an older map may not know of a failure, and may still accept commits.
             RiskReply::sum(replies.into_iter().flatten().filter(|reply| reply.epoch >= map.epoch))
         };
@@ -385,7 +383,7 @@ impl Membership {
         let has_replied =
             |other: &&NodeEntry| statuses.iter().any(|status| status.node == other.id);
         let asked = map.data_nodes().filter(has_replied);
-        let calls = asked.map(|other| self.ask_about(other, Kind::RebuildDemand, &question));
+        let calls = asked.map(|other| self.env.ask_about(other, Kind::RebuildDemand, &question));
         let replies: Option<Vec<RebuildDemand>> = join_all(calls).await.into_iter().collect();
         // Without all replies, only the totals are compared.
         let total = RebuildDemand { bytes: held_bytes, ..RebuildDemand::default() };
@@ -393,33 +391,17 @@ impl Membership {
         RebuildSpace::of(map, node.id, &demand, statuses).shortfall_bytes > 0
     }
 
-    pub(super) async fn ask_risk(&self, node: &NodeEntry, question: &Risk) -> Option<RiskReply> {
-        self.ask_about(node, Kind::Risk, question).await
-    }
-
-    /// Sends a request that makes `node` scan its groups for blocks on some devices.
-    async fn ask_about<Reply: prost::Message + Default>(
-        &self,
-        node: &NodeEntry,
-        kind: Kind,
-        question: &Risk,
-    ) -> Option<Reply> {
-        let request = Outgoing::new(kind, ServiceClass::Control, RISK_TIMEOUT, encode(question));
-        let reply = self.caller.call(&Address::from(node.address.as_str()), request).await.ok()?;
-        decode(&reply.body).ok()
-    }
-
     pub(super) fn check_term(&self, voter: &Voter, term: u64) -> Result<(), Failure> {
         let leads =
-            voter.is_leader() && voter.consensus.term() == term && !self.lifecycle.is_stopped();
+            voter.is_leader() && voter.consensus.term() == term && !self.env.lifecycle.is_stopped();
         if leads && self.leading.borrow().term == term { Ok(()) } else { Err(self.not_leader()) }
     }
 
     /// Waits before a retry. Fails if this node no longer leads, or if `deadline` has passed.
     async fn pause(&self, voter: &Voter, term: u64, deadline: Instant) -> Result<(), Failure> {
-        self.rt.sleep(RETRY_DELAY).await;
+        self.env.rt.sleep(RETRY_DELAY).await;
         self.check_term(voter, term)?;
-        if self.rt.now() >= deadline {
+        if self.env.rt.now() >= deadline {
             return Err(Failure::new(Code::Busy, "the cluster has not settled; retry"));
         }
         Ok(())
@@ -427,9 +409,9 @@ impl Membership {
 
     /// Ejects the nodes that stay down past the grace period, until the term ends.
     pub(super) async fn eject_overdue_nodes(self: Rc<Self>, voter: Rc<Voter>, term: u64) {
-        let (elected_at, mut outage_at) = (self.rt.now(), None);
+        let (elected_at, mut outage_at) = (self.env.rt.now(), None);
         while self.check_term(&voter, term).is_ok() {
-            let now = self.rt.now();
+            let now = self.env.rt.now();
             let mut overdue = {
                 let state = voter.replicated.state();
                 let map = &state.map;
@@ -453,9 +435,9 @@ impl Membership {
                 && let Some(EjectRefusal::UnknownRisk(_)) =
                     self.eject_overdue(&voter, term, node).await
             {
-                outage_at = Some(self.rt.now());
+                outage_at = Some(self.env.rt.now());
             }
-            self.rt.sleep(OVERDUE_INTERVAL).await;
+            self.env.rt.sleep(OVERDUE_INTERVAL).await;
         }
     }
 
@@ -481,7 +463,7 @@ impl Membership {
         };
         let grace = u64::try_from(judged.map.policy().eject_after_s()).unwrap_or(0);
         let delay = Duration::from_secs(grace.clamp(RETRY_SECONDS.0, RETRY_SECONDS.1));
-        let deferral = Deferral { refusal: refusal.clone(), retry_at: self.rt.now() + delay };
+        let deferral = Deferral { refusal: refusal.clone(), retry_at: self.env.rt.now() + delay };
         let before = self.leading.borrow_mut().ejections.deferred.insert(node, deferral);
         let kind_before = before.map(|known| discriminant(&known.refusal));
         if kind_before != Some(discriminant(&refusal)) {

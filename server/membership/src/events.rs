@@ -12,8 +12,8 @@ use bb_runtime::boxed;
 use bb_transport::Peer;
 use futures_util::future::LocalBoxFuture;
 
-use super::Membership;
-use super::raft::voter::Voter;
+use crate::Membership;
+use crate::raft::voter::Voter;
 
 /// How often a node looks for events that its shards have queued.
 const SEND_INTERVAL: Duration = Duration::from_millis(500);
@@ -35,9 +35,12 @@ impl Membership {
             if query.local {
                 return Err(Failure::new(Code::Busy, "this node is not a Raft voter"));
             }
-            let voter = self.leader().unwrap_or_else(|| self.random_voter());
+            let voter = self.leader().unwrap_or_else(|| self.env.random_voter());
             decode(
-                &self.call_node(voter, Kind::Events, &EventQuery { local: true, ..query }).await?,
+                &self
+                    .env
+                    .call_node(voter, Kind::Events, &EventQuery { local: true, ..query })
+                    .await?,
             )
         })
     }
@@ -49,7 +52,7 @@ impl Membership {
         peer: &Peer,
     ) -> Result<EventLog, Failure> {
         let mut log = self.events(query).await?;
-        if visible_user(&self.shared, peer).await != Ok(None) {
+        if visible_user(&self.env.shared, peer).await != Ok(None) {
             log.events = log.events.iter().map(Event::without_paths).collect();
         }
         Ok(log)
@@ -57,12 +60,12 @@ impl Membership {
 
     /// Proposes the queued events.
     pub(super) async fn send_events(&self) {
-        while !self.lifecycle.is_stopped() {
-            let events = self.shared.process_wide.events.take();
+        while !self.env.lifecycle.is_stopped() {
+            let events = self.env.shared.process_wide.events.take();
             if !events.is_empty() {
                 self.propose(Command::record(events)).await;
             }
-            self.rt.sleep(SEND_INTERVAL).await;
+            self.env.rt.sleep(SEND_INTERVAL).await;
         }
     }
 
@@ -74,41 +77,41 @@ impl Membership {
             let term = voter.consensus.term();
             if voter.is_leader() && std::mem::replace(&mut recorded_term, term) != term {
                 let (this, voter) = (self.clone(), voter.clone());
-                self.rt.spawn(async move {
+                self.env.rt.spawn(async move {
                     this.record_election(&voter, term, previous).await;
                     this.record_rebuilds(&voter, term).await;
                 });
             }
-            previous = voter.leader_node(&self.shared.map()).or(previous);
+            previous = voter.leader_node(&self.env.shared.map()).or(previous);
             changed.await;
         }
     }
 
     async fn record_rebuilds(&self, voter: &Voter, term: u64) {
-        let mut watch = RebuildWatch::new(&voter.replicated.state().events, self.now());
+        let mut watch = RebuildWatch::new(&voter.replicated.state().events, self.env.now());
         while voter.is_leader() && voter.consensus.term() == term {
             let event = {
                 let (state, leading) = (voter.replicated.state(), self.leading.borrow());
-                let reports = leading.reports.current(&state.map, self.now());
+                let reports = leading.reports.current(&state.map, self.env.now());
                 let work: Vec<_> = reports.map(|(node, own)| (node, own.rebuild)).collect();
-                watch.observe(&state, &work, self.now())
+                watch.observe(&state, &work, self.env.now())
             };
             if let Some(event) = event {
-                self.shared.record_event(&self.rt, event);
+                self.env.shared.record_event(&self.env.rt, event);
             }
-            self.rt.sleep(WATCH_INTERVAL).await;
+            self.env.rt.sleep(WATCH_INTERVAL).await;
         }
     }
 
     async fn record_election(&self, voter: &Rc<Voter>, term: u64, previous: Option<NodeId>) {
         let cause = match previous {
-            Some(node) if node == self.shared.node => "re-elected".to_owned(),
+            Some(node) if node == self.env.shared.node => "re-elected".to_owned(),
             Some(node) => format!("node {node} stepped down or was unreachable"),
             None => "no leader since this server started".to_owned(),
         };
         let text = format!("became the Raft leader in term {term}");
-        let event = Event::new(EventKind::Leader, self.shared.node.0, text).because(cause);
-        let event = Event { time_ms: unix_ms(&self.rt), ..event };
+        let event = Event::new(EventKind::Leader, self.env.shared.node.0, text).because(cause);
+        let event = Event { time_ms: unix_ms(&self.env.rt), ..event };
         // The queue would delay the event until after this leader's first decisions.
         if voter.catch_up().await {
             self.propose(Command::record(vec![event])).await;

@@ -11,7 +11,7 @@ use bb_cluster::{AnnexChange, Command, Event, EventKind, Fence, NodeIncarnation,
 use bb_runtime::{Instant, boxed};
 use futures_util::future::LocalBoxFuture;
 
-use super::Membership;
+use crate::Membership;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A permission to run the command expires after this time, in case the leader itself stalls.
@@ -51,9 +51,9 @@ impl Membership {
     ) -> LocalBoxFuture<'static, ()> {
         boxed(|| async move {
             let (command, mut targets) = (command.map(Rc::new), BTreeMap::<_, Target>::new());
-            while !self.lifecycle.is_stopped() {
-                self.rt.sleep(POLL_INTERVAL).await;
-                let (map, leads) = (self.shared.map(), self.leading_voter().is_ok());
+            while !self.env.lifecycle.is_stopped() {
+                self.env.rt.sleep(POLL_INTERVAL).await;
+                let (map, leads) = (self.env.shared.map(), self.leading_voter().is_ok());
                 let down: Vec<ProcessId> = (map.nodes.iter())
                     .filter(|node| {
                         leads && matches!(node.state(), NodeState::Down | NodeState::Left)
@@ -68,7 +68,11 @@ impl Membership {
                             command.as_ref().filter(|command| held_for >= command.delay)
                         && self.may_fence(process, command, target).await
                     {
-                        self.rt.spawn(self.clone().fence(bfs.clone(), command.clone(), process));
+                        self.env.rt.spawn(self.clone().fence(
+                            bfs.clone(),
+                            command.clone(),
+                            process,
+                        ));
                     }
                 }
             }
@@ -86,19 +90,19 @@ impl Membership {
             target.has_released = true;
             return None;
         }
-        self.shared.process_wide.fencing.notify(bfs, process).await;
-        let now = self.rt.now();
+        self.env.shared.process_wide.fencing.notify(bfs, process).await;
+        let now = self.env.rt.now();
         Some(now.since(*target.held_since.get_or_insert(now)))
     }
 
     /// Commits the run through Raft. That takes a majority, and later leaders count the run too.
     async fn may_fence(&self, id: ProcessId, command: &FenceCommand, target: &mut Target) -> bool {
         let (map, tick, process) =
-            (self.shared.map(), self.shared.tick(), NodeIncarnation::from(id));
-        let mut record = self.shared.annex().fencing.clone();
+            (self.env.shared.map(), self.env.shared.tick(), NodeIncarnation::from(id));
+        let mut record = self.env.shared.annex().fencing.clone();
         // The lock of a host that is starting again only awaits its eviction.
         if !map.is_down(process)
-            || id.node == self.shared.node
+            || id.node == self.env.shared.node
             || self.is_starting(id.node)
             || record.retired.contains(&process)
             || record.has_recent_run(process.node, tick)
@@ -116,9 +120,9 @@ impl Membership {
         let event = Event::new(EventKind::Fence, process.node, "running the fence command")
             .because("the node is down, but holds its lock on the backing file system");
         let proposal = Command::annex(AnnexChange::Fence(fence)).with_events(vec![event]);
-        let expiry = self.rt.now() + PERMISSION_LIFETIME;
+        let expiry = self.env.rt.now() + PERMISSION_LIFETIME;
         self.propose_once(&proposal).await.is_ok_and(|executed| executed.rejection.is_empty())
-            && self.rt.now() < expiry
+            && self.env.rt.now() < expiry
     }
 
     async fn fence(
@@ -127,14 +131,14 @@ impl Membership {
         command: Rc<FenceCommand>,
         process: ProcessId,
     ) {
-        let map = self.shared.map();
+        let map = self.env.shared.map();
         let Some(node) =
             map.node(process.node).filter(|_| map.is_down(NodeIncarnation::from(process)))
         else {
             return self.report_fence(process, "the fence command may not run", "the node is back");
         };
         tracing::warn!(node = node.id, address = node.address, "running the fence command");
-        let result = match self.rt.timeout(command.timeout, (command.start)(node)).await {
+        let result = match self.env.rt.timeout(command.timeout, (command.start)(node)).await {
             Ok(Ok(())) => self.release_lock(&*bfs, process).await,
             Ok(failed) => failed,
             Err(_) => Err(format!("it timed out after {:?}", command.timeout)),
@@ -147,7 +151,7 @@ impl Membership {
 
     /// Removes the lock of a host without power, which would otherwise last until its eviction.
     async fn release_lock(&self, bfs: &dyn Bfs, process: ProcessId) -> Result<(), String> {
-        self.rt.sleep(SETTLE_TIME).await;
+        self.env.rt.sleep(SETTLE_TIME).await;
         let failed = |error| format!("cannot release the node's lock: {error}");
         let lock = bfs.inspect_lock(process).await.map_err(failed)?;
         match lock.origin {
@@ -161,7 +165,7 @@ impl Membership {
     fn report_fence(&self, process: ProcessId, text: &str, why: &str) {
         tracing::warn!(node = process.node.0, why, "{text}");
         let event = Event::new(EventKind::Fence, process.node.0, text).because(why);
-        self.shared.record_event(&self.rt, event);
+        self.env.shared.record_event(&self.env.rt, event);
     }
 
     /// Ends this process's use of the backing file system for good. Once its last change has ended,
@@ -169,9 +173,9 @@ impl Membership {
     pub fn retire(self: &Rc<Self>, bfs: Rc<dyn Bfs>) {
         bfs.retire();
         let this = self.clone();
-        self.rt.spawn(async move {
-            bb_bfs::fencing::quiesce(&this.rt, &*bfs).await;
-            let process = NodeIncarnation::from(this.shared.process());
+        self.env.rt.spawn(async move {
+            bb_bfs::fencing::quiesce(&this.env.rt, &*bfs).await;
+            let process = NodeIncarnation::from(this.env.shared.process());
             let event = Event::new(EventKind::Fence, process.node, "the server fenced itself")
                 .because("it has stopped using the backing file system");
             let proposal = Command::annex(AnnexChange::Retired(process)).with_events(vec![event]);
@@ -183,10 +187,10 @@ impl Membership {
     #[inline(never)]
     pub fn exit_on_down_notice(self: Rc<Self>, bfs: Rc<dyn Bfs>) -> LocalBoxFuture<'static, ()> {
         boxed(|| async move {
-            let shared = &self.shared;
+            let shared = &self.env.shared;
             let has_lease = || shared.lease.is_valid(shared.map().epoch);
-            bb_bfs::fencing::down_notice(&self.rt, &*bfs, shared.process(), has_lease).await;
-            if self.is_running() {
+            bb_bfs::fencing::down_notice(&self.env.rt, &*bfs, shared.process(), has_lease).await;
+            if self.env.lifecycle.is_running() {
                 self.request_exit(
                     "the cluster has marked this node down, and cannot reach it".into(),
                 );

@@ -12,8 +12,9 @@ use bb_proto::{Code, Failure, Kind, NodeId, Tick};
 use bb_transport::Address;
 use futures_util::future::select;
 
-use super::lease_log::LeaseLog;
-use super::{Grant, Membership, NODE_REMOVED, RETRY_DELAY, ViewChange};
+use crate::lease_log::LeaseLog;
+use crate::shards::{Grant, ViewChange};
+use crate::{Membership, NODE_REMOVED, RETRY_DELAY};
 
 /// Interval between reports of completed backfills.
 const BACKFILL_REPORT_INTERVAL: Duration = Duration::from_millis(200);
@@ -22,8 +23,8 @@ const PEER_MAP_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Membership {
     pub(super) async fn run(self: Rc<Self>) {
-        self.rt.spawn(self.clone().monitor_links());
-        self.rt.spawn(self.clone().report_loop());
+        self.env.rt.spawn(self.clone().monitor_links());
+        self.env.rt.spawn(self.clone().report_loop());
         let announced =
             select(pin!(self.wait_for_removal()), pin!(self.announce())).await.factor_first().0;
         if let Err(why) = announced {
@@ -33,24 +34,24 @@ impl Membership {
             if self.is_removed_in_map() {
                 return self.exit_permanently(NODE_REMOVED.to_owned());
             }
-            let map = self.shared.map();
-            let mine = map.node(self.shared.node);
-            if mine.is_some_and(|node| node.incarnation == self.shared.incarnation.0) {
+            let map = self.env.shared.map();
+            let mine = map.node(self.env.shared.node);
+            if mine.is_some_and(|node| node.incarnation == self.env.shared.incarnation.0) {
                 break;
             }
-            self.rt.sleep(RETRY_DELAY).await;
+            self.env.rt.sleep(RETRY_DELAY).await;
             self.fetch_map(None).await;
         }
         // A process that has received a restored map is exiting.
         assert!(
-            self.shared.map().has_format_21() || !self.is_running(),
+            self.env.shared.map().has_format_21() || !self.env.lifecycle.is_running(),
             "format 21 is enabled before a process is announced"
         );
-        self.lifecycle.join();
+        self.env.lifecycle.join();
         self.enter_slice();
         self.enter_domain();
         let this = self.clone();
-        self.rt.spawn(async move { this.send_events().await });
+        self.env.rt.spawn(async move { this.send_events().await });
         self.changed.notify_all();
         self.publish(ViewChange { moves_replicas: true, ..ViewChange::default() });
         let tasks: [std::pin::Pin<Box<dyn Future<Output = ()>>>; 3] = [
@@ -59,19 +60,23 @@ impl Membership {
             Box::pin(self.clone().report_backfills_loop()),
         ];
         for task in tasks {
-            self.rt.spawn(task);
+            self.env.rt.spawn(task);
         }
     }
 
     fn is_removed_in_map(&self) -> bool {
-        self.shared.map().node(self.shared.node).is_some_and(|me| me.has_left() || me.damaged)
+        self.env
+            .shared
+            .map()
+            .node(self.env.shared.node)
+            .is_some_and(|me| me.has_left() || me.damaged)
     }
 
     /// Fails once the map shows that this node may not rejoin. After a long absence, the node's own
     /// map may list neither the leader nor any current voter, so it asks any peer.
     async fn wait_for_removal(self: &Rc<Self>) -> Result<(), String> {
         while !self.is_removed_in_map() {
-            self.rt.sleep(PEER_MAP_INTERVAL).await;
+            self.env.rt.sleep(PEER_MAP_INTERVAL).await;
             self.refresh_map_from_peer();
         }
         Err(NODE_REMOVED.to_owned())
@@ -79,45 +84,37 @@ impl Membership {
 
     /// Starts to fetch the map from a random other node.
     fn refresh_map_from_peer(self: &Rc<Self>) {
-        if let Some(peer) = self.random_peer() {
+        if let Some(peer) = self.env.random_peer() {
             let this = self.clone();
-            self.rt.spawn(async move { this.fetch_map(Some(peer)).await });
+            self.env.rt.spawn(async move { this.fetch_map(Some(peer)).await });
         }
-    }
-
-    pub(super) fn random_peer(&self) -> Option<NodeId> {
-        let map = self.shared.map();
-        let others = map.nodes.iter().filter(|n| !n.has_left() && n.id != self.shared.node.0);
-        let peers: Vec<NodeId> = others.map(bb_cluster::NodeEntry::node_id).collect();
-        let at = self.rt.random_below(peers.len().max(1) as u64);
-        peers.get(usize::try_from(at).ok()?).copied()
     }
 
     pub(super) async fn renew_lease_loop(self: Rc<Self>) {
         let mut granted = (None, 0);
         let mut denials = DenialTimer::default();
-        let mut ask_peer_at = self.rt.now();
+        let mut ask_peer_at = self.env.rt.now();
         let mut log = LeaseLog::default();
-        let has_lease = || self.shared.lease.is_valid(self.shared.map().epoch);
-        while self.is_running() {
-            let map = self.shared.map();
+        let has_lease = || self.env.shared.lease.is_valid(self.env.shared.map().epoch);
+        while self.env.lifecycle.is_running() {
+            let map = self.env.shared.map();
             let interval = Duration::from_millis(u64::from(map.lease_ms / 6).max(1));
-            let requested_at = self.rt.now();
+            let requested_at = self.env.rt.now();
             let leader = self.leader();
             let request = LeaseRequest {
-                node: self.shared.node.0,
-                incarnation: self.shared.incarnation.0,
+                node: self.env.shared.node.0,
+                incarnation: self.env.shared.incarnation.0,
                 epoch: map.epoch,
                 granted: if granted.0 == leader { granted.1 } else { 0 },
-                observations: self.observations(),
-                annex_epoch: Some(self.shared.annex().epoch),
+                observations: self.env.observations(),
+                annex_epoch: Some(self.env.shared.annex().epoch),
             };
             let result = self.call_leader(Kind::Lease, &request).await;
             if let Err(failure) = &result {
                 log.renewal_failed(leader, failure);
             }
-            if !has_lease() && !self.shared.lease.has_ended() {
-                log.expired(self.rt.now());
+            if !has_lease() && !self.env.shared.lease.has_ended() {
+                log.expired(self.env.rt.now());
             }
             match result {
                 Ok(body) => match decode::<LeaseReply>(&body) {
@@ -126,27 +123,27 @@ impl Membership {
                         denials = DenialTimer::default();
                         self.accept_lease(requested_at, &reply);
                         if has_lease() {
-                            log.renewed(self.rt.now());
+                            log.renewed(self.env.rt.now());
                         }
-                        self.rt.sleep(interval).await;
+                        self.env.rt.sleep(interval).await;
                     }
                     Err(failure) => {
                         tracing::warn!(%failure, "cannot decode a lease reply; will retry");
-                        self.rt.sleep(RETRY_DELAY.min(interval)).await;
+                        self.env.rt.sleep(RETRY_DELAY.min(interval)).await;
                     }
                 },
                 Err(failure) => {
                     tracing::debug!(%failure, "lease request failed; will retry");
                     // The leader is reachable but denies this process a lease.
                     if failure.kind() == Code::Denied
-                        && denials.record(self.rt.now()) >= exit_after(&map)
+                        && denials.record(self.env.rt.now()) >= exit_after(&map)
                     {
                         let why = "the leader has denied this node a lease for too long";
                         return self.request_exit(why.to_owned());
                     }
-                    self.rt.sleep(RETRY_DELAY.min(interval)).await;
-                    if self.rt.now() >= ask_peer_at {
-                        ask_peer_at = self.rt.now() + PEER_MAP_INTERVAL;
+                    self.env.rt.sleep(RETRY_DELAY.min(interval)).await;
+                    if self.env.rt.now() >= ask_peer_at {
+                        ask_peer_at = self.env.rt.now() + PEER_MAP_INTERVAL;
                         self.refresh_map_from_peer();
                     }
                     // The leader may have marked this node down. The map would show that.
@@ -157,17 +154,17 @@ impl Membership {
     }
 
     fn accept_lease(self: &Rc<Self>, requested_at: bb_runtime::Instant, reply: &LeaseReply) {
-        assert!(self.has_joined(), "only a process that has joined gets a lease");
-        let held = self.shared.lease.was_held();
+        assert!(self.env.lifecycle.has_joined(), "only a process that has joined gets a lease");
+        let held = self.env.shared.lease.was_held();
         let length = Duration::from_millis(reply.lease_ms.into());
-        self.shared.lease.granted(requested_at, length, reply.epoch);
-        self.shared.set_tick(Tick(reply.tick));
+        self.env.shared.lease.granted(requested_at, length, reply.epoch);
+        self.env.shared.set_tick(Tick(reply.tick));
         if let Some(update) = &reply.map {
             self.apply_map_update(update);
         }
-        self.shared.lease.is_valid(self.shared.map().epoch);
+        self.env.shared.lease.is_valid(self.env.shared.map().epoch);
         // With the first lease, the map is recent enough to delete the replicas that it lacks.
-        let moves_replicas = !held && self.shared.lease.was_held();
+        let moves_replicas = !held && self.env.shared.lease.was_held();
         let grant = Some(Grant { requested_at, length, epoch: reply.epoch });
         self.publish(ViewChange { map: false, grant, moves_replicas });
     }
@@ -176,7 +173,7 @@ impl Membership {
     pub(super) async fn fetch_map(self: &Rc<Self>, from: Option<NodeId>) {
         let request = self.map_request();
         let result = match from {
-            Some(node) => self.call_node(node, Kind::GetMap, &request).await,
+            Some(node) => self.env.call_node(node, Kind::GetMap, &request).await,
             None => self.call_leader(Kind::GetMap, &request).await,
         };
         self.accept_map_reply(result);
@@ -184,15 +181,15 @@ impl Membership {
 
     /// Fetches the latest map from a peer whose address the current map lacks.
     pub(super) async fn fetch_map_at(self: &Rc<Self>, address: &Address) {
-        let result = self.call_address(address, Kind::GetMap, &self.map_request()).await;
+        let result = self.env.call_address(address, Kind::GetMap, &self.map_request()).await;
         self.accept_map_reply(result);
     }
 
     fn map_request(&self) -> GetMap {
         GetMap {
-            epoch: self.shared.map().epoch,
+            epoch: self.env.shared.map().epoch,
             deltas: true,
-            annex_epoch: Some(self.shared.annex().epoch),
+            annex_epoch: Some(self.env.shared.annex().epoch),
         }
     }
 
@@ -211,7 +208,8 @@ impl Membership {
             }
             ClusterMap::decode_map(&reply.map)
         } else {
-            MapDelta::decode_delta(&reply.delta).and_then(|delta| delta.apply(&self.shared.map()))
+            MapDelta::decode_delta(&reply.delta)
+                .and_then(|delta| delta.apply(&self.env.shared.map()))
         };
         match map {
             Ok(map) => self.install_map(map),
@@ -224,7 +222,7 @@ impl Membership {
     async fn report_backfills_loop(self: Rc<Self>) {
         loop {
             let changed = self.changed.notified();
-            let map = self.shared.map();
+            let map = self.env.shared.map();
             self.backfilled.borrow_mut().retain(|replica| {
                 map.partitions.get(replica.partition as usize).is_some_and(|entry| {
                     entry.config == replica.config && entry.filling.contains(&replica.node)
@@ -238,7 +236,7 @@ impl Membership {
             if let Err(failure) = self.call_leader(Kind::Filled, &Filled { replicas }).await {
                 tracing::debug!(%failure, "failed to report completed backfills; will retry");
             }
-            self.rt.sleep(BACKFILL_REPORT_INTERVAL).await;
+            self.env.rt.sleep(BACKFILL_REPORT_INTERVAL).await;
         }
     }
 }

@@ -5,10 +5,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_cluster::{Change, NewReplicas, Reconfigure};
-use bb_proto::local_health::LocalHealth;
 use bb_proto::{ConfigNumber, NodeId, PartitionId};
 
-use super::Membership;
+use crate::Membership;
 
 /// How long new requests are blocked while operations in flight drain. After that the handover is
 /// abandoned.
@@ -23,19 +22,15 @@ impl Membership {
         let Some(shards) = self.shards() else { return false };
         let (partition, config) =
             (PartitionId(change.partition), ConfigNumber(change.entry.config));
-        let log_write = Duration::from_micros(self.local_health().log_at_least_us.into());
+        let log_write = Duration::from_micros(self.env.local_health().log_at_least_us.into());
         let limit = DRAIN_TIMEOUT + log_write * DRAIN_LOG_WRITES;
         shards.drain(partition, config, NodeId(change.entry.primary), limit).await
     }
 
-    pub(super) fn local_health(&self) -> LocalHealth {
-        self.shared.process_wide.observations.current().local
-    }
-
     pub(super) async fn hand_over_one(self: &Rc<Self>, change: NewReplicas) {
         // The request may have overtaken the impairment that is its reason.
-        if self.local_health().mount_failing_s > 0
-            && !self.shared.annex().is_impaired(self.shared.node.0)
+        if self.env.local_health().mount_failing_s > 0
+            && !self.env.shared.annex().is_impaired(self.env.shared.node.0)
         {
             self.fetch_map(None).await;
         }
@@ -49,15 +44,15 @@ impl Membership {
         }
         // The command may still be applied later. Supersede it with one that keeps the role here.
         loop {
-            let map = self.shared.map();
+            let map = self.env.shared.map();
             let entry = map.partition(partition).cloned().unwrap_or_default();
-            if entry.config != config || entry.primary != self.shared.node.0 {
+            if entry.config != config || entry.primary != self.env.shared.node.0 {
                 return;
             }
             if self.reconfigure(NewReplicas { entry, ..change.clone() }).await {
                 self.fetch_map(None).await;
             }
-            self.rt.sleep(super::RETRY_DELAY).await;
+            self.env.rt.sleep(super::RETRY_DELAY).await;
         }
     }
 

@@ -12,8 +12,8 @@ use bb_mutants::Mutant;
 use bb_proto::observations::Observations;
 use bb_proto::{Code, Failure, NodeId};
 
-use super::Membership;
-use super::raft::voter::Voter;
+use crate::Membership;
+use crate::raft::voter::Voter;
 
 /// Raft accepts no proposal during a transfer, which can take a second to fail.
 const TRANSFER_INTERVAL: Duration = Duration::from_secs(3);
@@ -23,11 +23,6 @@ const VERDICT_INTERVALS: u32 = 15;
 const CONTACT_GRACE: Duration = Duration::from_secs(60);
 
 impl Membership {
-    /// The content of this node's next report.
-    pub(super) fn observations(&self) -> Observations {
-        self.shared.process_wide.observations.current()
-    }
-
     pub(super) fn record_report(
         &self,
         node: u32,
@@ -37,7 +32,7 @@ impl Membership {
         if Mutant::IgnoreBrokenLinks.is_active() {
             observations.broken_links.clear();
         }
-        let (map, now) = (self.shared.map(), self.now());
+        let (map, now) = (self.env.shared.map(), self.env.now());
         self.leading.borrow_mut().reports.record(&map, node, incarnation, observations, now);
     }
 
@@ -70,32 +65,32 @@ impl Membership {
 
     /// Probes both ends of each faulty link between members, to learn which one has the fault.
     fn survey_faulty_links(&self) {
-        let map = self.shared.map();
-        let links = self.leading.borrow().reports.faulty_links(&map, self.now());
+        let map = self.env.shared.map();
+        let links = self.leading.borrow().reports.faulty_links(&map, self.env.now());
         let pairs = links.iter().map(|link| link.ends());
         for end in pairs.filter(|ends| ends.iter().all(|end| map.is_active(*end))).flatten() {
-            if end == self.shared.node.0 {
-                self.survey_own_links();
+            if end == self.env.shared.node.0 {
+                self.env.survey_own_links();
             } else {
-                self.shared.process_wide.observations.request_probe(NodeId(end));
+                self.env.shared.process_wide.observations.request_probe(NodeId(end));
             }
         }
     }
 
     /// Whether `node` is silent because of its link to this leader, which may be the faulty end.
     pub(super) fn awaits_link_verdict(&self, voter: &Voter, node: NodeId) -> bool {
-        let (map, leading) = (self.shared.map(), self.leading.borrow());
+        let (map, leading) = (self.env.shared.map(), self.leading.borrow());
         let elected_at = self.with_liveness_view(voter, |_, view| view.elected_at);
         let renewed_at = leading.leases.get(&node).and_then(|lease| lease.renewed_at);
-        let links = leading.reports.faulty_links(&map, self.now());
+        let links = leading.reports.faulty_links(&map, self.env.now());
         !leading.going_down.contains(&node)
-            && self.now()
+            && self.env.now()
                 < renewed_at.unwrap_or(elected_at) + probe_interval(&map) * VERDICT_INTERVALS
-            && links.iter().any(|link| link.other_end(node.0) == Some(self.shared.node.0))
+            && links.iter().any(|link| link.other_end(node.0) == Some(self.env.shared.node.0))
     }
 
     fn impairment_decision(&self, voter: &Voter) -> ImpairmentDecision {
-        let (map, now) = (self.shared.map(), self.now());
+        let (map, now) = (self.env.shared.map(), self.env.now());
         let diagnoses = {
             let reports = &mut self.leading.borrow_mut().reports;
             let health = reports.current(&map, now).map(|(node, own)| (node, own.local)).collect();
@@ -104,7 +99,7 @@ impl Membership {
             diagnoses
         };
         let (leading, unix_ms) =
-            (self.leading.borrow(), bb_context::event_queue::unix_ms(&self.rt));
+            (self.leading.borrow(), bb_context::event_queue::unix_ms(&self.env.rt));
         self.with_liveness_view(voter, |state, view| {
             let reports = &leading.reports;
             decide_impairments(
@@ -115,21 +110,24 @@ impl Membership {
     }
 
     fn step_down_for(&self, voter: &Voter, successor: NodeId) {
-        let Some(number) = self.shared.map().node(successor).map(|node| node.voter) else { return };
-        if self.now() >= self.leading.borrow().next_transfer_at
+        let Some(number) = self.env.shared.map().node(successor).map(|node| node.voter) else {
+            return;
+        };
+        if self.env.now() >= self.leading.borrow().next_transfer_at
             && voter.consensus.transfer_leadership_to(VoterNumber(number))
         {
-            self.leading.borrow_mut().next_transfer_at = self.now() + TRANSFER_INTERVAL;
+            self.leading.borrow_mut().next_transfer_at = self.env.now() + TRANSFER_INTERVAL;
             tracing::warn!(to = successor.0, "this node is impaired; transferring Raft leadership");
         }
     }
 
     /// Why the leader marks `node` down, for the log and the events.
     pub(super) fn down_cause(&self, node: NodeId) -> String {
-        let (map, annex, leading) = (self.shared.map(), self.shared.annex(), self.leading.borrow());
+        let (map, annex, leading) =
+            (self.env.shared.map(), self.env.shared.annex(), self.leading.borrow());
         let (is_running, me) =
-            (leading.reports.is_in_contact(&map, node.0, self.now()), self.shared.node.0);
-        let links = leading.reports.faulty_links(&map, self.now());
+            (leading.reports.is_in_contact(&map, node.0, self.env.now()), self.env.shared.node.0);
+        let links = leading.reports.faulty_links(&map, self.env.now());
         if leading.corrupt.contains(&node) {
             "its commit log is corrupt".to_owned()
         } else if leading.ejections.current == Some(node) {
@@ -170,13 +168,13 @@ impl Membership {
         let Ok(voter) = self.leading_voter() else { return false };
         let reported_at = self.leading.borrow().reports.reported_at(node.0);
         let elected_at = self.with_liveness_view(&voter, |_, view| view.elected_at);
-        let down_since = self.shared.map().node(node).map_or(0, |entry| entry.down_since);
+        let down_since = self.env.shared.map().node(node).map_or(0, |entry| entry.down_since);
         // A node that has passed its probation needs a moment to rejoin.
-        let was_excluded = self.shared.annex().impairments.iter().any(|one| {
+        let was_excluded = self.env.shared.annex().impairments.iter().any(|one| {
             one.node == node.0
                 && one.cause() == ImpairmentCause::Link
                 && (one.cleared == 0 || one.cleared >= down_since)
         });
-        was_excluded && self.now() < reported_at.unwrap_or(elected_at) + CONTACT_GRACE
+        was_excluded && self.env.now() < reported_at.unwrap_or(elected_at) + CONTACT_GRACE
     }
 }

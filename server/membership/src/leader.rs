@@ -12,12 +12,12 @@ use bb_cluster::{
 use bb_mutants::Mutant;
 use bb_proto::cluster::{FilledReplica, HandOver, Lease as LeaseRequest, LeaseReply, Suspect};
 use bb_proto::{Code, ConfigNumber, Failure, Incarnation, Kind, NodeId, PartitionId};
+use bb_transport::Role;
 use prost::Message;
 
-use super::raft::voter::Voter;
-use super::voter_changes::is_changing_voters;
-use super::{LeaderState, Membership, outcome};
-use bb_transport::Role;
+use crate::raft::voter::Voter;
+use crate::voter_changes::is_changing_voters;
+use crate::{LeaderState, Membership, outcome};
 
 /// Interval of the leader's main loop.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -47,14 +47,14 @@ impl Membership {
     pub(super) async fn lead_when_elected(self: Rc<Self>, voter: Rc<Voter>) {
         loop {
             let changed = voter.consensus.changed().notified();
-            if voter.consensus.stopped().is_some() || self.lifecycle.is_stopped() {
+            if voter.consensus.stopped().is_some() || self.env.lifecycle.is_stopped() {
                 return;
             }
             if voter.is_leader() {
                 self.lead(&voter).await;
                 // If leadership could not be confirmed, the group resolves it within an election
                 // timeout.
-                self.rt.sleep(POLL_INTERVAL).await;
+                self.env.rt.sleep(POLL_INTERVAL).await;
             } else {
                 changed.await;
             }
@@ -70,14 +70,17 @@ impl Membership {
             return;
         }
         // The previous leader may have failed before it announced its last changes.
-        self.broadcast_epoch();
-        self.rt.spawn(self.clone().eject_overdue_nodes(voter.clone(), term));
-        self.rt.spawn(self.clone().watch_starts(voter.clone(), term));
-        let (mut ticked, mut polls) = (self.rt.now(), 0);
-        while voter.is_leader() && voter.consensus.term() == term && !self.lifecycle.is_stopped() {
+        self.env.broadcast_epoch();
+        self.env.rt.spawn(self.clone().eject_overdue_nodes(voter.clone(), term));
+        self.env.rt.spawn(self.clone().watch_starts(voter.clone(), term));
+        let (mut ticked, mut polls) = (self.env.rt.now(), 0);
+        while voter.is_leader()
+            && voter.consensus.term() == term
+            && !self.env.lifecycle.is_stopped()
+        {
             self.track_node_states(voter);
-            if self.rt.now().since(ticked) >= TICK {
-                ticked = self.rt.now();
+            if self.env.rt.now().since(ticked) >= TICK {
+                ticked = self.env.rt.now();
                 let tick = voter.replicated.state().tick.0 + 1;
                 self.spawn_proposal(voter, Command::new(Change::Tick(Tick { tick })));
             }
@@ -92,16 +95,16 @@ impl Membership {
             if polls % POLLS_PER_TRANSFER == 0 {
                 self.step_down_if_draining(voter);
             }
-            self.rt.sleep(POLL_INTERVAL).await;
+            self.env.rt.sleep(POLL_INTERVAL).await;
         }
         *self.leading.borrow_mut() = LeaderState::default();
     }
 
     /// The planner never replaces the leader's vote, so a draining leader must step down first.
     fn step_down_if_draining(&self, voter: &Voter) {
-        let map = self.shared.map();
+        let map = self.env.shared.map();
         let must_move =
-            map.node(self.shared.node).is_some_and(|me| me.draining && map.vote_can_move(me));
+            map.node(self.env.shared.node).is_some_and(|me| me.draining && map.vote_can_move(me));
         let has_successor = map.nodes.iter().any(|n| n.voter != 0 && n.is_active() && !n.draining);
         if must_move && has_successor && !is_changing_voters(voter) {
             tracing::info!("this node is draining; transferring Raft leadership");
@@ -109,14 +112,10 @@ impl Membership {
         }
     }
 
-    pub(super) fn now(&self) -> Duration {
-        Duration::from_nanos(self.rt.now().as_nanos())
-    }
-
     /// Proposes a command without waiting for the result.
     pub(super) fn spawn_proposal(&self, voter: &Rc<Voter>, command: Command) {
         let voter = voter.clone();
-        self.rt.spawn(async move {
+        self.env.rt.spawn(async move {
             match Self::propose_as_leader(&voter, command.encode_command()).await {
                 Ok(executed) if executed.rejection.is_empty() => {}
                 Ok(executed) => tracing::debug!(outcome = outcome(&executed), "command rejected"),
@@ -127,7 +126,7 @@ impl Membership {
 
     /// Records when each node entered its current state and incarnation.
     fn track_node_states(&self, voter: &Voter) {
-        let now = self.now();
+        let now = self.env.now();
         let state = voter.replicated.state();
         let mut leading = self.leading.borrow_mut();
         let leading = &mut *leading;
@@ -156,12 +155,12 @@ impl Membership {
     ) -> T {
         let state = voter.replicated.state();
         let leading = self.leading.borrow();
-        let since = voter.consensus.leading_since().unwrap_or_else(|| self.rt.now());
+        let since = voter.consensus.leading_since().unwrap_or_else(|| self.env.rt.now());
         decide(
             &state,
             &LivenessView {
-                now: self.now(),
-                leader: self.shared.node,
+                now: self.env.now(),
+                leader: self.env.shared.node,
                 elected_at: Duration::from_nanos(since.as_nanos()),
                 suspicions: &leading.suspicions,
                 leases: &leading.leases,
@@ -213,7 +212,7 @@ impl Membership {
     }
 
     fn plan(self: &Rc<Self>, voter: &Rc<Voter>, term: u64) {
-        let now = self.now();
+        let now = self.env.now();
         let next = {
             let state = voter.replicated.state();
             let mut leading = self.leading.borrow_mut();
@@ -229,7 +228,7 @@ impl Membership {
                 .map(|(node, (_, _, since))| (*node, now.saturating_sub(*since)))
                 .collect();
             let known = PlanInput {
-                leader: self.shared.node,
+                leader: self.env.shared.node,
                 time_in_state: &time_in_state,
                 backfilled: &filled,
                 load: &BTreeMap::new(),
@@ -254,25 +253,26 @@ impl Membership {
 
     /// Whether a node has not renewed its lease at this leader for the time of a suspicion.
     fn is_silent(&self, node: NodeId) -> bool {
-        let suspect = Duration::from_millis(self.shared.map().suspect_ms.into());
+        let suspect = Duration::from_millis(self.env.shared.map().suspect_ms.into());
         let lease = self.leading.borrow().leases.get(&node).copied().unwrap_or_default();
-        lease.started_at.max(lease.renewed_at).is_none_or(|seen| self.now() >= seen + suspect)
+        lease.started_at.max(lease.renewed_at).is_none_or(|seen| self.env.now() >= seen + suspect)
     }
 
     /// Requests each handover once per configuration, and retries later. The primary may not have
     /// drained in time, or the request may have been lost.
     fn request_handovers(&self, voter: &Rc<Voter>, wanted: Vec<bb_cluster::NewReplicas>) {
-        let now = self.now();
+        let now = self.env.now();
         let mut by_node: BTreeMap<NodeId, Reconfigure> = BTreeMap::new();
         for change in wanted {
             let (id, config) = (PartitionId(change.partition), ConfigNumber(change.entry.config));
             let primary =
                 voter.replicated.state().map.partition(id).map(|entry| NodeId(entry.primary));
             let Some(primary) = primary else { continue };
-            let interval = match self.shared.annex().impairment(primary.0).map(|one| one.cause()) {
-                Some(bb_cluster::ImpairmentCause::BackingFs) => URGENT_HANDOVER_RETRY_INTERVAL,
-                _ => HANDOVER_RETRY_INTERVAL,
-            };
+            let interval =
+                match self.env.shared.annex().impairment(primary.0).map(|one| one.cause()) {
+                    Some(bb_cluster::ImpairmentCause::BackingFs) => URGENT_HANDOVER_RETRY_INTERVAL,
+                    _ => HANDOVER_RETRY_INTERVAL,
+                };
             let handed = &mut self.leading.borrow_mut().handover_requests;
             let requested = handed.get(&id).is_some_and(|(before, at)| {
                 *before == config && now.saturating_sub(*at) < interval
@@ -283,12 +283,12 @@ impl Membership {
             }
         }
         for (node, reconfigure) in by_node {
-            let Some(address) = self.shared.address_of(node) else { continue };
+            let Some(address) = self.env.shared.address_of(node) else { continue };
             let body = HandOver { reconfigure: reconfigure.encode_to_vec() }.encode_to_vec();
             let class = bb_proto::ServiceClass::Control;
             let request =
                 bb_transport::Outgoing::new(Kind::HandOver, class, super::RPC_TIMEOUT, body);
-            self.rt.spawn(self.caller.call(&address, request));
+            self.env.rt.spawn(self.env.caller.call(&address, request));
         }
     }
 
@@ -306,7 +306,7 @@ impl Membership {
         }
         // No await from here on: the checks and the grant must be atomic.
         self.sync_from_raft(&voter);
-        let now = self.now();
+        let now = self.env.now();
         let node = NodeId(request.node);
         let mut leading = self.leading.borrow_mut();
         let leading = &mut *leading;
@@ -335,7 +335,7 @@ impl Membership {
         assert!(last.is_none_or(|last| last < leading.grants), "the grants of a term are ordered");
         leading.last_grants.insert(node, leading.grants);
         assert!(
-            state.map.epoch <= self.shared.map().epoch,
+            state.map.epoch <= self.env.shared.map().epoch,
             "a grant comes with a map of its epoch"
         );
         Ok(LeaseReply {
@@ -353,9 +353,9 @@ impl Membership {
 
     pub(super) fn handle_suspect(&self, report: &Suspect) -> Result<(), Failure> {
         self.leading_voter()?;
-        let now = self.now();
+        let now = self.env.now();
         let mut leading = self.leading.borrow_mut();
-        let suspect = Duration::from_millis(self.shared.map().suspect_ms.into());
+        let suspect = Duration::from_millis(self.env.shared.map().suspect_ms.into());
         leading.suspicions.retain(|known| now.saturating_sub(known.at) < suspect);
         let (reporter, node) = (NodeId(report.reporter), NodeId(report.node));
         let incarnation = Incarnation(report.incarnation);
@@ -381,7 +381,7 @@ impl Membership {
     }
 
     pub(super) fn not_leader(&self) -> Failure {
-        let hint = self.leader().filter(|leader| *leader != self.shared.node);
+        let hint = self.leader().filter(|leader| *leader != self.env.shared.node);
         Failure::new(Code::NotLeader, "").with_value(hint.map_or(0, |node| node.0.into()))
     }
 }

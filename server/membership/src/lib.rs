@@ -41,6 +41,7 @@ mod blockers;
 mod device_loss;
 mod domain;
 mod eject;
+mod env;
 mod events;
 mod fence;
 mod follower;
@@ -88,6 +89,10 @@ use bb_runtime::Rt;
 use bb_runtime::sync::Notify;
 use bb_transport::Caller;
 
+use env::Env;
+use phases::Lifecycle;
+use raft::voter::Voter;
+
 pub use admin::describe_proposal;
 pub use device_loss::DeviceLoss;
 pub use fence::{FenceCommand, FenceFuture};
@@ -99,9 +104,6 @@ pub use raft::voter::{VoterError, create_raft_group};
 pub use restore::adopt_restored_map;
 pub use shards::{Grant, LocalShards, ViewChange};
 
-use phases::Lifecycle;
-use raft::voter::Voter;
-
 /// Timeout of one request between nodes.
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 /// The error for a node that may not rejoin with its current log.
@@ -112,16 +114,12 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The membership service of one node.
 pub struct Membership {
-    rt: Rt,
     log: Rc<Log>,
-    caller: Rc<dyn Caller>,
-    shared: Rc<Shared>,
     local: Rc<LocalStore>,
     voter: RefCell<Option<Rc<Voter>>>,
     /// Computes deltas up to this node's current map.
     history: RefCell<MapHistory>,
     shards: RefCell<Option<Rc<dyn LocalShards>>>,
-    lifecycle: Lifecycle,
     /// True once a graceful shutdown has asked for this process's own `Down`.
     has_requested_down: Cell<bool>,
     changed: Notify,
@@ -136,6 +134,7 @@ pub struct Membership {
     /// Nodes whose corrupt logs are being reported.
     reporting: RefCell<BTreeSet<NodeId>>,
     fetching: Cell<bool>,
+    env: Rc<Env>,
 }
 
 /// The leader's state for its term. Empty on other nodes.
@@ -191,16 +190,13 @@ impl Membership {
         limits: PlanLimits,
     ) -> Rc<Self> {
         let map = shared.map();
+        let env = Rc::new(Env { rt, caller, shared, lifecycle: Lifecycle::default() });
         Rc::new(Self {
-            rt,
             log,
-            caller,
-            shared,
             local,
             voter: RefCell::default(),
             history: RefCell::new(MapHistory::new(&map)),
             shards: RefCell::default(),
-            lifecycle: Lifecycle::default(),
             has_requested_down: Cell::new(false),
             changed: Notify::new(),
             leader: Cell::new(None),
@@ -210,6 +206,7 @@ impl Membership {
             limits,
             reporting: RefCell::default(),
             fetching: Cell::new(false),
+            env,
         })
     }
 
@@ -219,14 +216,14 @@ impl Membership {
         let previous = self.shards.replace(Some(shards));
         assert!(previous.is_none(), "the membership service starts once");
         let this = self.clone();
-        self.rt.spawn(async move { this.run().await });
+        self.env.rt.spawn(async move { this.run().await });
     }
 
     /// Waits until the map shows this incarnation.
     pub async fn joined(&self) {
         loop {
             let changed = self.changed.notified();
-            if self.lifecycle.has_joined() {
+            if self.env.lifecycle.has_joined() {
                 return;
             }
             changed.await;
@@ -235,7 +232,7 @@ impl Membership {
 
     /// Whether the map shows this incarnation.
     pub fn has_joined(&self) -> bool {
-        self.lifecycle.has_joined()
+        self.env.lifecycle.has_joined()
     }
 
     /// Waits until this process must exit, and returns the reason. The caller should restart it
@@ -243,7 +240,7 @@ impl Membership {
     pub async fn wait_for_exit(&self) -> String {
         loop {
             let changed = self.changed.notified();
-            if let Some(why) = self.lifecycle.exit_reason() {
+            if let Some(why) = self.env.lifecycle.exit_reason() {
                 return why;
             }
             changed.await;
@@ -253,16 +250,12 @@ impl Membership {
     /// Whether the cluster refuses this node with its current log. The operator must then
     /// intervene.
     pub fn is_removed(&self) -> bool {
-        self.lifecycle.is_removed()
-    }
-
-    fn is_running(&self) -> bool {
-        self.lifecycle.is_running()
+        self.env.lifecycle.is_removed()
     }
 
     /// Exits without a restart: no process can serve with this log.
     fn exit_permanently(&self, why: String) {
-        self.lifecycle.remove(why.clone());
+        self.env.lifecycle.remove(why.clone());
         self.request_exit(why);
     }
 
@@ -272,13 +265,13 @@ impl Membership {
             tracing::warn!(why, "this process must exit");
         }
         drop(self.end_lease());
-        self.lifecycle.request_exit(why);
+        self.env.lifecycle.request_exit(why);
         self.changed.notify_all();
     }
 
     /// Stops the service, ends the lease and shuts the voter down.
     pub fn stop(&self) {
-        self.lifecycle.stop();
+        self.env.lifecycle.stop();
         drop(self.end_lease());
         if let Some(voter) = &*self.voter.borrow() {
             voter.consensus.shutdown();
@@ -287,14 +280,15 @@ impl Membership {
 
     /// The current leader, if known.
     pub fn leader(&self) -> Option<NodeId> {
-        let known = self.current_voter().and_then(|voter| voter.leader_node(&self.shared.map()));
+        let known =
+            self.current_voter().and_then(|voter| voter.leader_node(&self.env.shared.map()));
         // A voter whose log has stalled learns of no election.
-        known.filter(|_| self.local_health().log_stalled_s == 0).or(self.leader.get())
+        known.filter(|_| self.env.local_health().log_stalled_s == 0).or(self.leader.get())
     }
 
     /// This node's voter, unless the map has dropped it. Such a voter receives no more messages.
     fn current_voter(&self) -> Option<Rc<Voter>> {
-        let map = self.shared.map();
+        let map = self.env.shared.map();
         self.voter.borrow().clone().filter(|voter| !map.is_former_voter(voter.consensus.number().0))
     }
 
@@ -323,30 +317,30 @@ impl Membership {
 
     /// Installs `map` if it is newer than the current one, and acts on it.
     fn install_map(self: &Rc<Self>, map: ClusterMap) {
-        let before = self.shared.map();
+        let before = self.env.shared.map();
         if map.epoch <= before.epoch {
             return;
         }
         self.history.borrow_mut().changed(&before, &map);
-        let entry = map.node(self.shared.node).cloned();
-        self.caller.set_rails(&map.rails());
-        self.shared.set_map(map);
-        self.local.persist_map(&self.shared.map());
+        let entry = map.node(self.env.shared.node).cloned();
+        self.env.caller.set_rails(&map.rails());
+        self.env.shared.set_map(map);
+        self.local.persist_map(&self.env.shared.map());
         self.update_voter();
-        let moves_replicas = self.lifecycle.has_joined() && self.stays_member(entry);
+        let moves_replicas = self.env.lifecycle.has_joined() && self.stays_member(entry);
         self.publish(ViewChange { map: true, moves_replicas, ..ViewChange::default() });
     }
 
     /// Returns true if this process is active in the new map, and otherwise makes it exit.
     fn stays_member(self: &Rc<Self>, entry: Option<NodeEntry>) -> bool {
         if self.leading_voter().is_ok() {
-            self.broadcast_epoch();
+            self.env.broadcast_epoch();
         }
         match entry {
             Some(node) if node.damaged || node.has_left() => {
                 self.exit_permanently(NODE_REMOVED.to_owned());
             }
-            Some(node) if node.is_active() && node.incarnation == self.shared.incarnation.0 => {
+            Some(node) if node.is_active() && node.incarnation == self.env.shared.incarnation.0 => {
                 return true;
             }
             _ => self.exit_as_marked_down(),
@@ -362,7 +356,7 @@ impl Membership {
         tracing::error!(node = node.0, why, "a node's commit log has lost acknowledged records");
         if self.reporting.borrow_mut().insert(node) {
             let (this, why) = (self.clone(), why.to_owned());
-            self.rt.spawn(async move {
+            self.env.rt.spawn(async move {
                 this.report_corruption(node, &why).await;
                 let was_reporting = this.reporting.borrow_mut().remove(&node);
                 assert!(was_reporting, "one task reports each corrupt log");
@@ -382,7 +376,7 @@ impl Membership {
     pub fn refresh_map(self: &Rc<Self>, from: Option<NodeId>) {
         let this = self.clone();
         if !self.fetching.replace(true) {
-            self.rt.spawn(async move {
+            self.env.rt.spawn(async move {
                 this.fetch_map(from).await;
                 this.fetching.set(false);
             });

@@ -13,7 +13,8 @@ use bb_proto::observations::{BROKEN_LINKS_MAX, BrokenLink, LinkFault};
 use bb_runtime::boxed;
 use futures_util::future::LocalBoxFuture;
 
-use super::Membership;
+use crate::Membership;
+use crate::env::Env;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// A process counts as paused while its timers are this late on average. A probe takes about a
@@ -131,18 +132,18 @@ impl Membership {
     pub(super) async fn monitor_links(self: Rc<Self>) {
         let links = Rc::new(ProbedLinks::default());
         let mut lag = Lag::default();
-        let (observations, began) = (&self.shared.process_wide.observations, self.rt.now());
-        while self.is_running() {
-            let due = self.rt.now() + SAMPLE_INTERVAL;
-            self.rt.sleep_until(due).await;
+        let (observations, began) = (&self.env.shared.process_wide.observations, self.env.rt.now());
+        while self.env.lifecycle.is_running() {
+            let due = self.env.rt.now() + SAMPLE_INTERVAL;
+            self.env.rt.sleep_until(due).await;
             observations.update(|own| {
-                own.pauses += u64::from(lag.record(self.rt.now().since(due)));
+                own.pauses += u64::from(lag.record(self.env.rt.now().since(due)));
                 own.broken_links = links.broken();
             });
-            for peer in self.peers_to_probe(self.rt.now().since(began)) {
+            for peer in self.peers_to_probe(self.env.rt.now().since(began)) {
                 let mut by_peer = links.by_peer.borrow_mut();
                 let link = by_peer.entry(peer).or_insert_with(|| {
-                    self.rt.spawn(self.clone().probe_link(peer, links.clone()));
+                    self.env.rt.spawn(self.clone().probe_link(peer, links.clone()));
                     ProbedLink::default()
                 });
                 link.probes_left = link.probes_left.max(PROBES_MIN);
@@ -153,11 +154,12 @@ impl Membership {
     /// An excluded node gets no requests, so its links are probed from both ends. A firewall can
     /// block the connections of one direction only.
     fn peers_to_probe(&self, uptime: Duration) -> BTreeSet<NodeId> {
-        let (map, annex) = (self.shared.map(), self.shared.annex());
-        let mut peers = self.shared.process_wide.observations.take_probe_requests();
+        let (map, annex) = (self.env.shared.map(), self.env.shared.annex());
+        let mut peers = self.env.shared.process_wide.observations.take_probe_requests();
         let impaired = annex.impaired().map(|impairment| impairment.node);
         peers.extend(impaired.filter(|node| annex.is_excluded(*node)).map(NodeId));
-        let is_down = map.node(self.shared.node).is_some_and(|me| me.state() == NodeState::Down);
+        let is_down =
+            map.node(self.env.shared.node).is_some_and(|me| me.state() == NodeState::Down);
         if is_down && uptime >= probe_interval(&map) {
             peers.extend(map.nodes.iter().map(NodeEntry::node_id));
         }
@@ -165,46 +167,49 @@ impl Membership {
         peers
     }
 
-    /// Probes a few more peers, which shows whether a fault is at this node's end.
-    pub(super) fn survey_own_links(&self) {
-        for peer in monitors_of(&self.shared.map(), self.shared.node) {
-            self.shared.process_wide.observations.request_probe(peer);
-        }
-    }
-
     fn needs_link_to(&self, peer: NodeId) -> bool {
-        let map = self.shared.map();
+        let map = self.env.shared.map();
         // A link between two excluded nodes must not keep both of them out.
-        let is_candidate = self.lifecycle.has_joined() && self.shared.annex().is_excluded(peer.0);
-        peer != self.shared.node && (map.is_active(peer.0) || is_candidate)
+        let is_candidate =
+            self.env.lifecycle.has_joined() && self.env.shared.annex().is_excluded(peer.0);
+        peer != self.env.shared.node && (map.is_active(peer.0) || is_candidate)
     }
 
     async fn probe_link(self: Rc<Self>, peer: NodeId, links: Rc<ProbedLinks>) {
-        let address = self.shared.address_of(peer);
-        if let Some(probe) = address.as_ref().and_then(|to| self.caller.link_probe(to)) {
-            while self.is_running()
+        let address = self.env.shared.address_of(peer);
+        if let Some(probe) = address.as_ref().and_then(|to| self.env.caller.link_probe(to)) {
+            while self.env.lifecycle.is_running()
                 && self.needs_link_to(peer)
-                && self.shared.address_of(peer) == address
+                && self.env.shared.address_of(peer) == address
             {
-                let (began, interval) = (self.rt.now(), probe_interval(&self.shared.map()));
-                let pauses = self.observations().pauses;
+                let (began, interval) = (self.env.rt.now(), probe_interval(&self.env.shared.map()));
+                let pauses = self.env.observations().pauses;
                 let fault = probe.run(interval).await.err();
-                if fault.is_some() && self.observations().pauses != pauses {
+                if fault.is_some() && self.env.observations().pauses != pauses {
                     // This process may have caused the failure itself.
-                    self.rt.sleep(interval).await;
+                    self.env.rt.sleep(interval).await;
                     continue;
                 }
-                if fault.is_some() && self.shared.map().is_active(peer.0) {
-                    self.survey_own_links();
+                if fault.is_some() && self.env.shared.map().is_active(peer.0) {
+                    self.env.survey_own_links();
                 }
                 if !links.record(peer, fault) {
                     break;
                 }
-                self.rt.sleep_until(began + interval).await;
+                self.env.rt.sleep_until(began + interval).await;
             }
         }
         let link = links.by_peer.borrow_mut().remove(&peer);
         assert!(link.is_some(), "one task probes each link");
+    }
+}
+
+impl Env {
+    /// Probes a few more peers, which shows whether a fault is at this node's end.
+    pub(crate) fn survey_own_links(&self) {
+        for peer in monitors_of(&self.shared.map(), self.shared.node) {
+            self.shared.process_wide.observations.request_probe(peer);
+        }
     }
 }
 

@@ -12,7 +12,7 @@ use bb_consensus::VoterNumber;
 use bb_proto::NodeId;
 use bb_transport::Address;
 
-use super::Membership;
+use crate::Membership;
 
 /// Time between two searches. Most starts and elections end sooner, and then read no record.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
@@ -20,16 +20,16 @@ const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 impl Membership {
     /// Searches for moved peers whenever this process has no lease, until it stops.
     pub async fn find_moved_peers(self: Rc<Self>, bfs: Rc<dyn Bfs>) {
-        while !self.lifecycle.is_stopped() {
-            self.rt.sleep(SEARCH_INTERVAL).await;
-            let map = self.shared.map();
-            if self.shared.lease.is_valid(map.epoch) || self.shared.lease.has_ended() {
+        while !self.env.lifecycle.is_stopped() {
+            self.env.rt.sleep(SEARCH_INTERVAL).await;
+            let map = self.env.shared.map();
+            if self.env.shared.lease.is_valid(map.epoch) || self.env.shared.lease.has_ended() {
                 continue;
             }
             // After a long absence, all the voters of this node's map may have been replaced.
             let voters = map.nodes.iter().filter(|node| node.voter != 0 && !node.has_left());
-            let peers = voters.map(bb_cluster::NodeEntry::node_id).chain(self.random_peer());
-            for peer in peers.filter(|peer| *peer != self.shared.node) {
+            let peers = voters.map(bb_cluster::NodeEntry::node_id).chain(self.env.random_peer());
+            for peer in peers.filter(|peer| *peer != self.env.shared.node) {
                 self.follow_record(&*bfs, peer).await;
             }
         }
@@ -39,7 +39,7 @@ impl Membership {
     /// messages there, and asks there for a newer map.
     async fn follow_record(self: &Rc<Self>, bfs: &dyn Bfs, peer: NodeId) {
         let Ok(Some(record)) = bfs.node_record(peer).await else { return };
-        let map = self.shared.map();
+        let map = self.env.shared.map();
         let Some(entry) = map.node(peer) else { return };
         // A record can be older than the map, because a start does not depend on writing it.
         let is_newer = record.cluster == cluster_of(&map) && record.incarnation > entry.incarnation;

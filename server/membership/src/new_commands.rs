@@ -14,7 +14,8 @@ use bb_proto::meta::{NodeStatus, StatusRequest, decode};
 use bb_proto::{Code, Failure, Kind};
 use futures_util::future::join_all;
 
-use super::{Membership, RETRY_DELAY};
+use crate::env::Env;
+use crate::{Membership, RETRY_DELAY};
 
 /// The next command that must take effect before a process announces itself.
 fn missing_format(map: &ClusterMap, annex: &Annex) -> Option<Command> {
@@ -34,19 +35,21 @@ fn missing_format(map: &ClusterMap, annex: &Annex) -> Option<Command> {
 impl Membership {
     /// Returns once this node's own map has the formats that a server writes.
     pub(super) async fn enable_formats(self: &Rc<Self>) {
-        let missing = || missing_format(&self.shared.map(), &self.shared.annex());
+        let missing = || missing_format(&self.env.shared.map(), &self.env.shared.annex());
         while let Some(command) = missing() {
             self.propose(command.clone()).await;
             self.fetch_map(None).await;
             if missing() == Some(command) {
-                self.rt.sleep(RETRY_DELAY).await;
+                self.env.rt.sleep(RETRY_DELAY).await;
             }
         }
     }
+}
 
+impl Env {
     /// Checks that every node that has not left can apply `command`, which would otherwise stop a
     /// voter. The map remembers the first success, so later checks need no reply from any node.
-    pub(super) async fn check_supported(&self, command: &Command) -> Result<(), Failure> {
+    pub(crate) async fn check_supported(&self, command: &Command) -> Result<(), Failure> {
         let map = self.shared.map();
         if !map.has_format_21() {
             return Err(Failure::new(Code::Busy, "the server is starting"));

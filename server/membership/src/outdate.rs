@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use bb_cluster::{AnnexChange, Command, Outdate, Tenure};
 
-use super::Membership;
+use crate::Membership;
 
 /// Keeps a command far below the maximum size of a log entry.
 const TENURES_PER_COMMAND: usize = 1024;
@@ -16,7 +16,7 @@ impl Membership {
     pub fn outdate_former_replicas(self: &Rc<Self>, tenure: Tenure) {
         let mut pending = self.outdating.borrow_mut();
         if pending.is_empty() {
-            self.rt.spawn(self.clone().propose_outdates());
+            self.env.rt.spawn(self.clone().propose_outdates());
         }
         pending.insert(tenure);
     }
@@ -28,15 +28,15 @@ impl Membership {
                 self.outdating.borrow().iter().take(TENURES_PER_COMMAND).copied().collect();
             self.propose(Command::annex(AnnexChange::Outdate(Outdate { tenures }))).await;
             self.fetch_map(None).await;
-            let map = self.shared.map();
-            let annex = self.shared.annex();
+            let map = self.env.shared.map();
+            let annex = self.env.shared.annex();
             let mut pending = self.outdating.borrow_mut();
             pending.retain(|tenure| {
                 let entry = map.partition(bb_proto::PartitionId(tenure.partition));
                 entry.is_some_and(|entry| entry.since == tenure.since)
                     && annex.former_replicas().exist_for(tenure.partition)
             });
-            if pending.is_empty() || !self.is_running() {
+            if pending.is_empty() || !self.env.lifecycle.is_running() {
                 return;
             }
         }

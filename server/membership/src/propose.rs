@@ -6,44 +6,16 @@ use bb_cluster::{Change, Command, CommandResult, DeviceIncarnation, NodeIncarnat
 use bb_context::event_queue::unix_ms;
 use bb_mutants::Mutant;
 use bb_proto::cluster::{Propose, ProposeReply};
-use bb_proto::meta::{decode, encode};
-use bb_proto::{Code, DeviceId, Failure, Kind, NodeId, ServiceClass};
+use bb_proto::meta::decode;
+use bb_proto::{Code, DeviceId, Failure, Kind, NodeId};
 use bb_runtime::boxed;
-use bb_transport::{Address, CallError, Outgoing};
 use futures_util::future::LocalBoxFuture;
 use prost::Message;
 
-use super::raft::voter::Voter;
-use super::{Membership, NODE_REMOVED, RETRY_DELAY, RPC_TIMEOUT, outcome};
+use crate::raft::voter::Voter;
+use crate::{Membership, NODE_REMOVED, RETRY_DELAY, outcome};
 
 impl Membership {
-    /// Calls one node.
-    pub(super) async fn call_node<M: Message>(
-        &self,
-        node: NodeId,
-        kind: Kind,
-        message: &M,
-    ) -> Result<Vec<u8>, Failure> {
-        let unknown = || Failure::new(Code::Busy, "the node is not in the cluster map");
-        let address = self.shared.address_of(node).ok_or_else(unknown)?;
-        self.call_address(&address, kind, message).await
-    }
-
-    /// Calls the node that listens at `address`.
-    pub(super) async fn call_address<M: Message>(
-        &self,
-        address: &Address,
-        kind: Kind,
-        message: &M,
-    ) -> Result<Vec<u8>, Failure> {
-        let request = Outgoing::new(kind, ServiceClass::Control, RPC_TIMEOUT, encode(message));
-        match self.caller.call(address, request).await {
-            Ok(reply) => Ok(reply.body),
-            Err(CallError::Refused(failure, _)) => Err(failure),
-            Err(error) => Err(Failure::new(Code::Busy, error.to_string())),
-        }
-    }
-
     /// Calls the leader. If it is unknown, calls a random voter and remembers the leader hint in
     /// its reply.
     pub(super) async fn call_leader<M: Message>(
@@ -51,8 +23,8 @@ impl Membership {
         kind: Kind,
         message: &M,
     ) -> Result<Vec<u8>, Failure> {
-        let leader = self.leader().unwrap_or_else(|| self.random_voter());
-        let reply = self.call_node(leader, kind, message).await;
+        let leader = self.leader().unwrap_or_else(|| self.env.random_voter());
+        let reply = self.env.call_node(leader, kind, message).await;
         match &reply {
             Ok(_) => self.leader.set(Some(leader)),
             Err(failure) if failure.kind() == Code::NotLeader => {
@@ -63,19 +35,6 @@ impl Membership {
             Err(_) => {}
         }
         reply
-    }
-
-    pub(super) fn random_voter(&self) -> NodeId {
-        let map = self.shared.map();
-        let voters: Vec<u32> =
-            map.nodes.iter().filter(|node| node.voter != 0).map(|node| node.id).collect();
-        match voters.as_slice() {
-            [] => self.shared.node,
-            all => {
-                let at = self.rt.random_below(all.len() as u64);
-                NodeId(all[usize::try_from(at).unwrap_or(0)])
-            }
-        }
     }
 
     /// Proposes a command without retrying.
@@ -161,7 +120,7 @@ impl Membership {
                 Ok(executed) => return executed,
                 Err(failure) => {
                     tracing::debug!(%failure, "failed to propose a command; will retry");
-                    self.rt.sleep(RETRY_DELAY).await;
+                    self.env.rt.sleep(RETRY_DELAY).await;
                 }
             }
         }
@@ -173,19 +132,19 @@ impl Membership {
         self.enter_slice_early().await;
         self.enter_domain_early().await;
         let started = Started {
-            node: self.shared.node.0,
+            node: self.env.shared.node.0,
             log: self.log.identity().log.0.to_vec(),
-            incarnation: self.shared.incarnation.0,
-            address: self.shared.address.0.to_string(),
-            rails: self.shared.rails.clone(),
+            incarnation: self.env.shared.incarnation.0,
+            address: self.env.shared.address.0.to_string(),
+            rails: self.env.shared.rails.clone(),
         };
         let executed = self.propose(Change::Started(started)).await;
         tracing::debug!(outcome = outcome(&executed), "announced this incarnation");
         self.fetch_map(None).await;
-        let map = self.shared.map();
-        let entry = map.node(self.shared.node);
+        let map = self.env.shared.map();
+        let entry = map.node(self.env.shared.node);
         match entry {
-            Some(node) if node.incarnation == self.shared.incarnation.0 => Ok(()),
+            Some(node) if node.incarnation == self.env.shared.incarnation.0 => Ok(()),
             Some(node) if node.damaged || node.has_left() => Err(NODE_REMOVED.to_owned()),
             _ if executed.rejection.is_empty() => Ok(()),
             _ => Err(executed.rejection),
@@ -221,7 +180,7 @@ impl Membership {
     #[inline(never)]
     pub fn mark_device_failed(self: &Rc<Self>, device: DeviceId) -> LocalBoxFuture<'_, ()> {
         boxed(|| async move {
-            let incarnation = self.shared.map().device_incarnation(device).0;
+            let incarnation = self.env.shared.map().device_incarnation(device).0;
             let name = DeviceIncarnation { device: device.0, incarnation };
             let executed = self.propose(Change::DeviceFailed(name)).await;
             tracing::warn!(%device, outcome = outcome(&executed), "marked the device as failed in the cluster map");
@@ -238,7 +197,7 @@ impl Membership {
     /// incarnation has the same log.
     pub(super) async fn report_corruption(self: &Rc<Self>, node: NodeId, why: &str) {
         loop {
-            let known = self.shared.map().node(node).cloned();
+            let known = self.env.shared.map().node(node).cloned();
             let Some(entry) = known.filter(|node| !node.damaged && !node.has_left()) else {
                 return;
             };
@@ -248,7 +207,7 @@ impl Membership {
                     let outcome = outcome(&executed);
                     tracing::warn!(node = node.0, why, outcome, "reported a corrupt commit log");
                     self.fetch_map(None).await;
-                    let now = self.shared.map().node(node).map(|node| node.incarnation);
+                    let now = self.env.shared.map().node(node).map(|node| node.incarnation);
                     if executed.rejection.is_empty() || now == Some(entry.incarnation) {
                         return;
                     }
@@ -257,7 +216,7 @@ impl Membership {
                     tracing::debug!(%failure, "failed to report a corrupt commit log; will retry");
                 }
             }
-            self.rt.sleep(RETRY_DELAY).await;
+            self.env.rt.sleep(RETRY_DELAY).await;
         }
     }
 }

@@ -8,65 +8,57 @@ use bb_proto::observations::Report;
 use bb_proto::{Failure, Kind, NodeId};
 use futures_util::future::join;
 
-use super::Membership;
+use crate::Membership;
+use crate::env::Env;
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Membership {
-    fn own_report(&self) -> Report {
-        Report {
-            node: self.shared.node.0,
-            incarnation: self.shared.incarnation.0,
-            observations: self.observations(),
-            is_forwarded: false,
-        }
-    }
-
-    fn has_broken_links(&self) -> bool {
-        !self.observations().broken_links.is_empty()
-    }
-
     pub(super) async fn report_loop(self: Rc<Self>) {
-        while self.is_running() {
-            self.rt.sleep(REPORT_INTERVAL).await;
-            if !self.shared.lease.is_valid(self.shared.map().epoch) || self.has_broken_links() {
+        while self.env.lifecycle.is_running() {
+            self.env.rt.sleep(REPORT_INTERVAL).await;
+            if !self.env.shared.lease.is_valid(self.env.shared.map().epoch)
+                || self.env.has_broken_links()
+            {
                 let this = self.clone();
-                self.rt.spawn(async move { this.send_report().await });
+                self.env.rt.spawn(async move { this.send_report().await });
             }
         }
     }
 
     /// Errors are ignored, because the next report follows soon.
     async fn send_report(&self) {
-        let report = &self.own_report();
+        let report = &self.env.own_report();
         let send = |to: Option<NodeId>| async move {
-            self.call_node(to?, Kind::Report, report).await.ok()
+            self.env.call_node(to?, Kind::Report, report).await.ok()
         };
-        join(send(self.leader()), send(self.random_peer())).await;
+        join(send(self.leader()), send(self.env.random_peer())).await;
     }
 
     /// Lets the leader exclude this node before it rejoins over a link that has just failed.
     pub(super) async fn report_before_joining(&self) -> Result<(), Failure> {
         // A node that has moved has new links. Its peers may have moved too, so that its probes fail
         // and it cannot call the leader, even if that is itself.
-        let known_address = self.shared.address_of(self.shared.node);
-        let has_moved = known_address.is_some_and(|known| known != self.shared.address);
-        if has_moved || !self.has_broken_links() {
+        let known_address = self.env.shared.address_of(self.env.shared.node);
+        let has_moved = known_address.is_some_and(|known| known != self.env.shared.address);
+        if has_moved || !self.env.has_broken_links() {
             return Ok(());
         }
-        self.call_leader(Kind::Report, &self.own_report()).await.map(drop)
+        self.call_leader(Kind::Report, &self.env.own_report()).await.map(drop)
     }
 
     /// Makes this process exit because it was marked down. Its successor will not know which links
     /// were broken, so the leader is told first.
     pub(super) fn exit_as_marked_down(self: &Rc<Self>) {
         let why = "the cluster has marked this node down".to_owned();
-        if !self.has_broken_links() || self.shared.annex().is_excluded(self.shared.node.0) {
+        if !self.env.has_broken_links()
+            || self.env.shared.annex().is_excluded(self.env.shared.node.0)
+        {
             return self.request_exit(why);
         }
         drop(self.end_lease());
         let this = self.clone();
-        self.rt.spawn(async move {
+        self.env.rt.spawn(async move {
             this.send_report().await;
             this.request_exit(why);
         });
@@ -77,15 +69,30 @@ impl Membership {
             let leader = self.leader().filter(|_| !report.is_forwarded);
             let leader = leader.ok_or_else(|| self.not_leader())?;
             let report = Report { is_forwarded: true, ..report };
-            return self.call_node(leader, Kind::Report, &report).await.map(drop);
+            return self.env.call_node(leader, Kind::Report, &report).await.map(drop);
         };
         let may_rejoin_too_soon = !report.observations.broken_links.is_empty()
-            && !self.shared.map().is_active(report.node)
-            && !self.shared.annex().is_excluded(report.node);
+            && !self.env.shared.map().is_active(report.node)
+            && !self.env.shared.annex().is_excluded(report.node);
         self.record_report(report.node, report.incarnation, report.observations);
         if may_rejoin_too_soon && let Some(proposal) = self.judge_impairments(&voter) {
             Self::propose_as_leader(&voter, proposal.encode_command()).await?;
         }
         Ok(())
+    }
+}
+
+impl Env {
+    pub(crate) fn own_report(&self) -> Report {
+        Report {
+            node: self.shared.node.0,
+            incarnation: self.shared.incarnation.0,
+            observations: self.observations(),
+            is_forwarded: false,
+        }
+    }
+
+    pub(crate) fn has_broken_links(&self) -> bool {
+        !self.observations().broken_links.is_empty()
     }
 }

@@ -16,8 +16,9 @@ use bb_runtime::boxed;
 use bb_transport::{Incoming, Peer, Response};
 use futures_util::future::LocalBoxFuture;
 
-use super::raft::voter::Voter;
-use super::{Membership, ViewChange};
+use crate::Membership;
+use crate::raft::voter::Voter;
+use crate::shards::ViewChange;
 
 /// How long a request for the map waits for the server's user database.
 const GROUP_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
@@ -74,10 +75,11 @@ impl Membership {
     /// A failover must not depend on the user database. If that fails, an administrator therefore
     /// gets the map of an ordinary user.
     async fn audience(&self, peer: &Peer) -> Audience {
-        if self.shared.map().auto_prestage.is_empty() {
+        if self.env.shared.map().auto_prestage.is_empty() {
             return Audience::Trusted;
         }
-        match self.rt.timeout(GROUP_LOOKUP_TIMEOUT, visible_user(&self.shared, peer)).await {
+        match self.env.rt.timeout(GROUP_LOOKUP_TIMEOUT, visible_user(&self.env.shared, peer)).await
+        {
             Ok(Ok(None)) => Audience::Trusted,
             _ => Audience::User,
         }
@@ -88,15 +90,15 @@ impl Membership {
             self.sync_from_raft(voter);
         }
         let audience = self.audience(peer).await;
-        let chunk_log2 = self.shared.chunk.encode();
+        let chunk_log2 = self.env.shared.chunk.encode();
         // A node that has never started has a map without its annex. Other servers need both.
-        let own = self.shared.map().node(self.shared.node).map(NodeEntry::state);
+        let own = self.env.shared.map().node(self.env.shared.node).map(NodeEntry::state);
         if request.annex_epoch.is_some() && own == Some(NodeState::Joining) {
             return GetMapReply { chunk_log2, ..GetMapReply::default() };
         }
         let mut reply =
             GetMapReply { chunk_log2, ..self.map_update(request.epoch, request.deltas, audience) };
-        if request.epoch < self.shared.map().epoch {
+        if request.epoch < self.env.shared.map().epoch {
             reply.domains = self.local.domains().by_node;
         }
         self.with_annex(reply, request.annex_epoch, peer.role)
@@ -104,23 +106,23 @@ impl Membership {
 
     /// Installs the map and tick from this voter's applied state.
     pub(super) fn sync_from_raft(self: &Rc<Self>, voter: &Voter) {
-        let tick = self.shared.tick();
+        let tick = self.env.shared.tick();
         let newer = {
             let state = voter.replicated.state();
-            self.shared.set_tick(state.tick);
+            self.env.shared.set_tick(state.tick);
             self.install_annex(&state.annex);
-            (state.map.epoch > self.shared.map().epoch).then(|| state.map.clone())
+            (state.map.epoch > self.env.shared.map().epoch).then(|| state.map.clone())
         };
         if let Some(map) = newer {
             self.install_map(map);
-        } else if self.shared.tick() != tick {
+        } else if self.env.shared.tick() != tick {
             self.publish(ViewChange::default());
         }
     }
 
     /// Returns the update from `epoch` to the current map.
     pub(super) fn map_update(&self, epoch: u64, deltas: bool, audience: Audience) -> GetMapReply {
-        let map = self.shared.map();
+        let map = self.env.shared.map();
         if !deltas {
             let map =
                 if epoch >= map.epoch { Vec::new() } else { audience.view(&map).encode_map() };
@@ -134,13 +136,13 @@ impl Membership {
     }
 
     fn handle_raft(&self, messages: &RaftMessages) -> Result<(), Failure> {
-        if self.shared.map().is_former_voter(messages.from) {
+        if self.env.shared.map().is_former_voter(messages.from) {
             return Err(Failure::new(Code::Denied, "the sender is no longer a voter"));
         }
         let voter = self.voter.borrow().clone();
         let Some(voter) = voter else { return Ok(()) };
         let from = VoterNumber(messages.from);
-        voter.moved.record(&self.shared.map(), from, &messages.address);
+        voter.moved.record(&self.env.shared.map(), from, &messages.address);
         for message in &messages.messages {
             if let Err(error) = voter.consensus.step(from, message) {
                 tracing::debug!(%error, from = messages.from, "dropped a Raft message");
@@ -160,17 +162,17 @@ impl Membership {
             other => other?,
         };
         self.sync_from_raft(&voter);
-        Ok(ProposeReply { epoch: self.shared.map().epoch, outcome: encode(&executed) })
+        Ok(ProposeReply { epoch: self.env.shared.map().epoch, outcome: encode(&executed) })
     }
 
     fn handle_heartbeat(self: &Rc<Self>, request: Heartbeat) -> Result<(), Failure> {
-        if self.shared.map().node(NodeId(request.from)).is_some_and(NodeEntry::has_left) {
+        if self.env.shared.map().node(NodeId(request.from)).is_some_and(NodeEntry::has_left) {
             return Err(Failure::new(Code::Denied, "the sender was ejected"));
         }
-        if request.epoch > self.shared.map().epoch {
+        if request.epoch > self.env.shared.map().epoch {
             self.refresh_map(Some(NodeId(request.from)));
         }
-        let me = (self.shared.node.0, self.shared.incarnation.0);
+        let me = (self.env.shared.node.0, self.env.shared.incarnation.0);
         if (request.node, request.incarnation) == me {
             Ok(())
         } else {
@@ -183,7 +185,7 @@ impl Membership {
         let wanted: Reconfigure = decode(&request.reconfigure)?;
         for change in wanted.changes {
             let this = self.clone();
-            self.rt.spawn(async move { this.hand_over_one(change).await });
+            self.env.rt.spawn(async move { this.hand_over_one(change).await });
         }
         Ok(())
     }

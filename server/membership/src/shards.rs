@@ -9,7 +9,7 @@ use bb_proto::{ConfigNumber, NodeId, PartitionId};
 use bb_runtime::Instant;
 use futures_util::future::LocalBoxFuture;
 
-use super::Membership;
+use crate::Membership;
 
 /// A lease, as the leader has granted it.
 #[derive(Clone, Copy)]
@@ -67,7 +67,7 @@ impl Membership {
 
     /// Ends the lease permanently. The result completes when no shard can use it any more.
     pub(super) fn end_lease(&self) -> LocalBoxFuture<'static, ()> {
-        self.shared.lease.end();
+        self.env.shared.lease.end();
         self.shards().map_or_else(|| Box::pin(async {}) as _, |shards| shards.end_lease())
     }
 }

@@ -19,7 +19,7 @@ use bb_runtime::boxed;
 use futures_util::future::{FutureExt, LocalBoxFuture, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
-use super::{Membership, RETRY_DELAY};
+use crate::{Membership, RETRY_DELAY};
 
 /// Timeout for handing over all partitions: the drain timeout plus two map updates.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -38,25 +38,25 @@ impl Membership {
     #[inline(never)]
     pub fn shut_down_gracefully(self: &Rc<Self>) -> LocalBoxFuture<'_, ()> {
         boxed(|| async move {
-            if !self.lifecycle.has_joined()
-                || self.lifecycle.exit_reason().is_some()
+            if !self.env.lifecycle.has_joined()
+                || self.env.lifecycle.exit_reason().is_some()
                 || !self.has_active_peer()
             {
                 return;
             }
             if self.is_cluster_stopping() {
-                let _ = self.rt.timeout(ORDER_TIMEOUT, self.pass_on_stop_order()).await;
+                let _ = self.env.rt.timeout(ORDER_TIMEOUT, self.pass_on_stop_order()).await;
                 return;
             }
-            let began = self.rt.now();
-            let given = self.rt.timeout(HANDOVER_TIMEOUT, self.hand_over_all()).await;
-            let lead = self.rt.timeout(MAP_UPDATE_TIMEOUT, self.transfer_leadership()).await;
-            let down = self.rt.timeout(MAP_UPDATE_TIMEOUT, self.mark_self_down()).await;
+            let began = self.env.rt.now();
+            let given = self.env.rt.timeout(HANDOVER_TIMEOUT, self.hand_over_all()).await;
+            let lead = self.env.rt.timeout(MAP_UPDATE_TIMEOUT, self.transfer_leadership()).await;
+            let down = self.env.rt.timeout(MAP_UPDATE_TIMEOUT, self.mark_self_down()).await;
             tracing::info!(
                 handover_finished = given.is_ok(),
                 leadership_released = lead.is_ok(),
                 down_proposed = down.is_ok(),
-                elapsed_ms = u64::try_from(self.rt.now().since(began).as_millis()).unwrap_or(0),
+                elapsed_ms = u64::try_from(self.env.rt.now().since(began).as_millis()).unwrap_or(0),
                 "handed over partitions and Raft leadership before shutdown"
             );
         })
@@ -68,40 +68,40 @@ impl Membership {
         if self.current_voter().is_none() {
             return;
         }
-        let map = self.shared.map();
+        let map = self.env.shared.map();
         let inform = async |peer: &NodeEntry| {
             // A heartbeat makes the peer fetch the map from this node.
-            let heartbeat = self.heartbeat(peer.id, peer.incarnation);
-            while self.call_node(peer.node_id(), Kind::Heartbeat, &heartbeat).await.is_ok()
-                && self.ask_status(peer).await.is_some_and(|status| status.epoch < map.epoch)
+            let heartbeat = self.env.heartbeat(peer.id, peer.incarnation);
+            while self.env.call_node(peer.node_id(), Kind::Heartbeat, &heartbeat).await.is_ok()
+                && self.env.ask_status(peer).await.is_some_and(|status| status.epoch < map.epoch)
             {
-                self.rt.sleep(RETRY_DELAY).await;
+                self.env.rt.sleep(RETRY_DELAY).await;
             }
         };
         let peers =
-            map.nodes.iter().filter(|node| node.is_active() && node.id != self.shared.node.0);
+            map.nodes.iter().filter(|node| node.is_active() && node.id != self.env.shared.node.0);
         join_all(peers.map(inform)).await;
     }
 
     /// Whether another node is active.
     fn has_active_peer(&self) -> bool {
-        let map = self.shared.map();
-        map.nodes.iter().any(|node| node.id != self.shared.node.0 && node.is_active())
+        let map = self.env.shared.map();
+        map.nodes.iter().any(|node| node.id != self.env.shared.node.0 && node.is_active())
     }
 
     /// Refuses further partitions, and waits until this process serves those that it has accepted.
     async fn await_arrivals(self: &Rc<Self>) {
-        let handovers = &self.shared.process_wide.handovers;
+        let handovers = &self.env.shared.process_wide.handovers;
         handovers.close();
-        while handovers.is_any_pending(&self.shared.map(), self.shared.node) {
-            self.rt.sleep(ARRIVAL_POLL_INTERVAL).await;
+        while handovers.is_any_pending(&self.env.shared.map(), self.env.shared.node) {
+            self.env.rt.sleep(ARRIVAL_POLL_INTERVAL).await;
             self.fetch_map(None).await;
         }
     }
 
     async fn hand_over_all(self: &Rc<Self>) {
-        let _ = self.rt.timeout(ARRIVAL_TIMEOUT, self.await_arrivals()).await;
-        let map = self.shared.map();
+        let _ = self.env.rt.timeout(ARRIVAL_TIMEOUT, self.await_arrivals()).await;
+        let map = self.env.shared.map();
         let entries = (0..).map(PartitionId).zip(&map.partitions);
         let wanted = entries.filter_map(|(id, entry)| self.handover_change(id, entry));
         let drain = async |change| self.drain(&change).await.then_some(change);
@@ -126,7 +126,7 @@ impl Membership {
     /// If this node is the primary, returns the change that promotes the backup that a failover
     /// would choose.
     fn handover_change(&self, id: PartitionId, entry: &PartitionEntry) -> Option<NewReplicas> {
-        let me = self.shared.node;
+        let me = self.env.shared.node;
         let successor = fail_over(id, entry, me).filter(|next| next.primary != me.0)?;
         if entry.primary != me.0 {
             return None;
@@ -146,7 +146,7 @@ impl Membership {
             if !voter.is_leader() || !voter.consensus.transfer_leadership() {
                 return;
             }
-            let _ = self.rt.timeout(RETRY_DELAY, changed).await;
+            let _ = self.env.rt.timeout(RETRY_DELAY, changed).await;
         }
     }
 
@@ -158,9 +158,14 @@ impl Membership {
         if !Mutant::DownBeforeShardsConfirm.is_active() {
             confirmed.await;
         }
-        let name =
-            NodeIncarnation { node: self.shared.node.0, incarnation: self.shared.incarnation.0 };
-        assert!(self.shared.lease.has_ended(), "a process ends its lease before it proposes Down");
+        let name = NodeIncarnation {
+            node: self.env.shared.node.0,
+            incarnation: self.env.shared.incarnation.0,
+        };
+        assert!(
+            self.env.shared.lease.has_ended(),
+            "a process ends its lease before it proposes Down"
+        );
         let executed = self.propose(Change::Down(name)).await;
         if !executed.rejection.is_empty() {
             tracing::info!(

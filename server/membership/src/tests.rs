@@ -1,21 +1,25 @@
 //! Tests of a node that does not vote, against a simulated leader.
 
 use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::Duration;
 
 use bb_cluster::{
-    AnnexChange, Change, ClusterState, Command, Join, NodeState, PartitionEntry, Tree, TreeChange,
-    WriteBack,
+    AnnexChange, Change, ClusterMap, ClusterState, Command, Join, NodeEntry, NodeState,
+    PartitionEntry, PlanLimits, Tree, TreeChange, WriteBack,
 };
+use bb_context::Shared;
 use bb_proto::cluster::{Propose, ProposeReply};
 use bb_proto::meta::{GetMapReply, decode, encode};
 use bb_proto::quorum::ReplicaEnd;
 use bb_proto::tree::TreeMode;
-use bb_proto::{Code, Incarnation, Kind, Tick};
-use bb_runtime::Executor;
-use bb_transport::{Address, CallError, CallFuture, CallReply, LoadReport, Outgoing};
+use bb_proto::{Code, ConfigNumber, Incarnation, Kind, NodeId, PartitionId, Tick};
+use bb_runtime::{Executor, Rt};
+use bb_transport::{Address, CallError, CallFuture, CallReply, Caller, LoadReport, Outgoing};
 use futures_util::future::LocalBoxFuture;
 
-use super::*;
+use crate::local::{LocalState, LocalStore};
+use crate::{LocalShards, Membership, RETRY_DELAY, ViewChange, test_log};
 
 const ME: NodeId = NodeId(2);
 
@@ -169,11 +173,11 @@ fn join_after(commands: Vec<Command>, lost_maps: u32) -> (Vec<Command>, ClusterS
         let leader = FakeLeader::new(rt, commands);
         leader.lost_maps.set(lost_maps);
         let process = leader.process().await;
-        process.start(Rc::new(CheckingShards(process.shared.clone())));
+        process.start(Rc::new(CheckingShards(process.env.shared.clone())));
         rt.timeout(Duration::from_secs(10), process.joined()).await.expect("the node joins");
         let state = leader.state.borrow().clone();
         assert_eq!(state.map.node(ME).map(NodeEntry::state), Some(NodeState::Active));
-        assert_eq!(*process.shared.annex(), state.annex);
+        assert_eq!(*process.env.shared.annex(), state.annex);
         let mut applied = leader.applied.take();
         assert!(matches!(applied.pop().and_then(|last| last.change), Some(Change::Started(_))));
         (applied, state)
@@ -236,7 +240,7 @@ fn undecodable_lease_reply_is_retried_after_a_pause() {
     executor.block_on(async {
         let leader = FakeLeader::new(rt, Vec::new());
         let process = leader.process().await;
-        process.lifecycle.join();
+        process.env.lifecycle.join();
         let _ = rt.timeout(RETRY_DELAY * 10, process.renew_lease_loop()).await;
         assert_eq!(leader.lease_requests.get(), 10);
     });

@@ -16,8 +16,8 @@ use std::time::Duration;
 use bb_cluster::{Change, Command, VoterChange, Voters};
 use bb_consensus::VoterNumber;
 
-use super::Membership;
-use super::raft::voter::Voter;
+use crate::Membership;
+use crate::raft::voter::Voter;
 
 /// How long new voters may take to catch up.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -47,7 +47,7 @@ impl Membership {
         let is_done = waiting.is_empty() && wanted == voter.consensus.status().voters;
         if !is_done && !wanted.is_empty() && !voter.changing.replace(true) {
             self.leading.borrow_mut().confirmed_voters = None;
-            self.rt.spawn(self.clone().change_raft_group(voter.clone(), term, wanted));
+            self.env.rt.spawn(self.clone().change_raft_group(voter.clone(), term, wanted));
         }
     }
 
@@ -58,7 +58,7 @@ impl Membership {
         wanted: BTreeSet<VoterNumber>,
     ) {
         let change = voter.consensus.change_voters(wanted.clone());
-        match self.rt.timeout(CHANGE_TIMEOUT, change).await {
+        match self.env.rt.timeout(CHANGE_TIMEOUT, change).await {
             Ok(Ok(())) => {
                 tracing::info!(?wanted, "changed the Raft voters");
                 if self.check_term(&voter, term).is_ok() {

@@ -14,9 +14,9 @@ use bb_proto::NodeId;
 use bb_runtime::{Rt, boxed};
 use futures_util::future::LocalBoxFuture;
 
-use super::network::{AddressOverrides, RaftNetwork};
-use super::state_machine::{MapStateMachine, ReplicatedState};
-use super::storage::{Mirror, RaftReplay, RaftStorage, StorageHandle};
+use crate::raft::network::{AddressOverrides, RaftNetwork};
+use crate::raft::state_machine::{MapStateMachine, ReplicatedState};
+use crate::raft::storage::{Mirror, RaftReplay, RaftStorage, StorageHandle};
 use crate::{Membership, RETRY_DELAY};
 
 /// How long a voter tries to report its own corrupt log. The leader first waits for its lease.
@@ -116,8 +116,9 @@ impl Voter {
 impl Membership {
     /// Starts the voter if the map lists this node as one.
     pub(crate) fn start_voter(self: &Rc<Self>, raft_log: RaftReplay) -> Result<(), VoterError> {
-        let map = self.shared.map();
-        let Some(number) = map.node(self.shared.node).map(|node| node.voter).filter(|n| *n != 0)
+        let map = self.env.shared.map();
+        let Some(number) =
+            map.node(self.env.shared.node).map(|node| node.voter).filter(|n| *n != 0)
         else {
             return Ok(());
         };
@@ -131,18 +132,18 @@ impl Membership {
         let (recovered, mirror) = raft_log.take();
         let number = VoterNumber(number);
         let replicated = ReplicatedState::new(ClusterState::default());
-        let store = RaftStorage::new(self.rt.clone(), self.log.clone(), mirror);
+        let store = RaftStorage::new(self.env.rt.clone(), self.log.clone(), mirror);
         let moved = Rc::new(AddressOverrides::default());
         let net = RaftNetwork {
-            rt: self.rt.clone(),
-            caller: self.caller.clone(),
-            shared: self.shared.clone(),
+            rt: self.env.rt.clone(),
+            caller: self.env.caller.clone(),
+            shared: self.env.shared.clone(),
             replicated: replicated.clone(),
             own: number,
             address_overrides: moved.clone(),
         };
         let consensus = Consensus::start(
-            &self.rt,
+            &self.env.rt,
             number,
             Rc::new(StorageHandle(store.clone())),
             Rc::new(net),
@@ -152,7 +153,7 @@ impl Membership {
         )?;
         let (changing, caught_up) = Default::default();
         let voter = Rc::new(Voter {
-            rt: self.rt.clone(),
+            rt: self.env.rt.clone(),
             consensus,
             replicated,
             store,
@@ -161,14 +162,14 @@ impl Membership {
             caught_up,
         });
         *self.voter.borrow_mut() = Some(voter.clone());
-        self.rt.spawn(self.clone().record_elections(voter.clone()));
+        self.env.rt.spawn(self.clone().record_elections(voter.clone()));
         let this = self.clone();
-        self.rt.spawn({
+        self.env.rt.spawn({
             let voter = voter.clone();
             async move { this.follow_raft(&voter).await }
         });
         let this = self.clone();
-        self.rt.spawn(async move { this.lead_when_elected(voter).await });
+        self.env.rt.spawn(async move { this.lead_when_elected(voter).await });
         Ok(())
     }
 
@@ -187,12 +188,12 @@ impl Membership {
 
     /// Starts voting if the map has given this node a new voter id.
     pub(crate) fn update_voter(self: &Rc<Self>) {
-        let map = self.shared.map();
+        let map = self.env.shared.map();
         if map.generation() > self.local.generation() {
             // A peer has sent the restored map before this process found it by itself.
             return self.restart_after_restore();
         }
-        let wanted = map.node(self.shared.node).map_or(0, |node| node.voter);
+        let wanted = map.node(self.env.shared.node).map_or(0, |node| node.voter);
         let own = self.voter.borrow().as_ref().map_or(0, |voter| voter.consensus.number().0);
         if wanted == own || wanted == 0 {
             // A removed voter cannot lead. It is discarded at the next start, or for a new id.
@@ -201,7 +202,7 @@ impl Membership {
         let former = self.voter.borrow().clone();
         match former {
             None => self.start_new_voter(),
-            Some(former) => drop(self.rt.spawn(self.clone().replace_voter(former))),
+            Some(former) => drop(self.env.rt.spawn(self.clone().replace_voter(former))),
         }
     }
 
@@ -211,11 +212,11 @@ impl Membership {
         former.consensus.shutdown();
         // No write of the former voter may follow the retirement of its stream.
         while !former.store.is_idle() {
-            self.rt.sleep(RETRY_DELAY).await;
+            self.env.rt.sleep(RETRY_DELAY).await;
         }
         let is_present =
             self.voter.borrow().as_ref().is_some_and(|voter| Rc::ptr_eq(voter, &former));
-        if is_present && self.is_running() {
+        if is_present && self.env.lifecycle.is_running() {
             self.start_new_voter();
         }
     }
@@ -240,8 +241,8 @@ impl Membership {
     /// that again.
     async fn give_up_log(self: &Rc<Self>, why: String) {
         drop(self.end_lease());
-        let report = self.report_corruption(self.shared.node, &why);
-        let _ = self.rt.timeout(REPORT_TIMEOUT, report).await;
+        let report = self.report_corruption(self.env.shared.node, &why);
+        let _ = self.env.rt.timeout(REPORT_TIMEOUT, report).await;
         self.exit_permanently(why);
     }
 
@@ -251,7 +252,7 @@ impl Membership {
             let (applied, role) =
                 (voter.replicated.changed.notified(), voter.consensus.changed().notified());
             if let Some(why) = voter.consensus.stopped() {
-                if self.lifecycle.is_stopped() || matches!(why, StopReason::Shutdown) {
+                if self.env.lifecycle.is_stopped() || matches!(why, StopReason::Shutdown) {
                     return;
                 }
                 if matches!(why, StopReason::LogLost { .. }) {

@@ -11,8 +11,10 @@ use bb_runtime::boxed;
 use futures_util::future::LocalBoxFuture;
 
 use super::record;
-use crate::raft::voter::found_raft_group;
-use crate::{LocalStore, Membership, RaftReplay, VoterError};
+use crate::Membership;
+use crate::local::LocalStore;
+use crate::raft::storage::RaftReplay;
+use crate::raft::voter::{VoterError, found_raft_group};
 
 /// How often a running server looks for a restored map.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -90,15 +92,15 @@ impl Membership {
     #[inline(never)]
     pub fn watch_for_restore(self: Rc<Self>, bfs: Rc<dyn Bfs>) -> LocalBoxFuture<'static, ()> {
         boxed(|| async move {
-            while self.is_running() {
-                match record::latest_after(&*bfs, &self.shared.map()).await {
+            while self.env.lifecycle.is_running() {
+                match record::latest_after(&*bfs, &self.env.shared.map()).await {
                     Ok(Some(_)) => return self.restart_after_restore(),
                     Ok(None) => {}
                     Err(error) => {
                         tracing::debug!(%error, "cannot look for a restored map; will retry");
                     }
                 }
-                self.rt.sleep(WATCH_INTERVAL).await;
+                self.env.rt.sleep(WATCH_INTERVAL).await;
             }
         })
     }

@@ -55,22 +55,22 @@ impl Membership {
             // The founder waits for a lease of the current length. An earlier one may be longer.
             let longest_ms = surveys.iter().map(|survey| survey.lease_ms).max().unwrap_or(0);
             let current_ms = u64::from(map.lease_ms) + u64::from(map.drift_ms);
-            self.rt.sleep(Duration::from_millis(longest_ms.saturating_sub(current_ms))).await;
+            self.env.rt.sleep(Duration::from_millis(longest_ms.saturating_sub(current_ms))).await;
         }
         for &node in &plan.lost {
             check_exited(bfs, &map, NodeId(node)).await?;
         }
         if wanted.confirmed {
-            let state = restored_state(map, &surveys, unix_ms(&self.rt))
+            let state = restored_state(map, &surveys, unix_ms(&self.env.rt))
                 .map_err(|error| Failure::new(Code::Invalid, error.to_string()))?;
-            record::publish(bfs, self.shared.process(), &state).await.map_err(
-                |error| match error {
+            record::publish(bfs, self.env.shared.process(), &state).await.map_err(|error| {
+                match error {
                     BfsError::Errno(libc::EEXIST) => {
                         Failure::new(Code::Busy, "another restore is taking effect")
                     }
                     error => bfs_failure(&error),
-                },
-            )?;
+                }
+            })?;
             tracing::warn!(?plan, "restored the Raft majority at an administrator's request");
         }
         Ok(plan)
@@ -99,7 +99,7 @@ impl Membership {
     async fn survey(&self, node: u32, address: &str) -> Option<QuorumSurvey> {
         let request =
             Outgoing::new(Kind::QuorumSurvey, ServiceClass::Control, SURVEY_TIMEOUT, Vec::new());
-        let reply = self.caller.call(&Address::from(address), request).await.ok()?;
+        let reply = self.env.caller.call(&Address::from(address), request).await.ok()?;
         // The address may belong to another node by now.
         decode(&reply.body).ok().filter(|survey: &QuorumSurvey| survey.node == node)
     }
@@ -109,14 +109,14 @@ impl Membership {
             Some(shards) => shards.replica_ends().await,
             None => Vec::new(),
         };
-        let map = self.shared.map();
+        let map = self.env.shared.map();
         let mut survey = QuorumSurvey {
-            node: self.shared.node.0,
-            address: self.shared.address.0.to_string(),
+            node: self.env.shared.node.0,
+            address: self.env.shared.address.0.to_string(),
             map: map.encode_map(),
-            annex: encode(&*self.shared.annex()),
+            annex: encode(&*self.env.shared.annex()),
             committed_epoch: map.epoch,
-            has_leader: self.shared.lease.is_valid(map.epoch),
+            has_leader: self.env.shared.lease.is_valid(map.epoch),
             replicas,
             ..QuorumSurvey::default()
         };
