@@ -51,10 +51,8 @@ impl Membership {
         if annex.epoch > self.env.shared.annex().epoch {
             self.env.shared.set_annex(annex.clone());
             self.local.persist_annex(annex);
-            self.publish(ViewChange { map: true, ..ViewChange::default() });
-            if self.must_stop_for_maintenance() {
-                self.changed.notify_all();
-            }
+            self.process.publish(ViewChange { map: true, ..ViewChange::default() });
+            self.process.notice_maintenance();
         }
     }
 

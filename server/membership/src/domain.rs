@@ -73,27 +73,9 @@ impl Membership {
         });
     }
 
-    pub(super) fn must_stop_for_maintenance(&self) -> bool {
-        let annex = self.env.shared.annex();
-        let order = annex.domains().maintenance.get(&self.env.shared.node.0);
-        order.is_some_and(|order| order.incarnation == self.env.shared.incarnation.0)
-            || self.is_cluster_stopping()
-    }
-
-    /// Whether all servers must stop. The start of this process has ended any earlier order.
-    pub(super) fn is_cluster_stopping(&self) -> bool {
-        self.env.lifecycle.has_joined() && self.env.shared.annex().is_stopping
-    }
-
     /// Waits until an administrator stops this node's domain or the whole cluster. The caller then
     /// shuts down cleanly.
     pub async fn wait_for_maintenance(&self) {
-        loop {
-            let changed = self.changed.notified();
-            if self.must_stop_for_maintenance() {
-                return;
-            }
-            changed.await;
-        }
+        self.process.wait_for(|| self.process.must_stop_for_maintenance().then_some(())).await;
     }
 }

@@ -191,7 +191,7 @@ impl Membership {
             let has_lease = || shared.lease.is_valid(shared.map().epoch);
             bb_bfs::fencing::down_notice(&self.env.rt, &*bfs, shared.process(), has_lease).await;
             if self.env.lifecycle.is_running() {
-                self.request_exit(
+                self.process.request_exit(
                     "the cluster has marked this node down, and cannot reach it".into(),
                 );
             }

@@ -28,11 +28,11 @@ impl Membership {
         let announced =
             select(pin!(self.wait_for_removal()), pin!(self.announce())).await.factor_first().0;
         if let Err(why) = announced {
-            return self.exit_permanently(why);
+            return self.process.exit_permanently(why);
         }
         loop {
             if self.is_removed_in_map() {
-                return self.exit_permanently(NODE_REMOVED.to_owned());
+                return self.process.exit_permanently(NODE_REMOVED.to_owned());
             }
             let map = self.env.shared.map();
             let mine = map.node(self.env.shared.node);
@@ -42,18 +42,11 @@ impl Membership {
             self.env.rt.sleep(RETRY_DELAY).await;
             self.fetch_map(None).await;
         }
-        // A process that has received a restored map is exiting.
-        assert!(
-            self.env.shared.map().has_format_21() || !self.env.lifecycle.is_running(),
-            "format 21 is enabled before a process is announced"
-        );
-        self.env.lifecycle.join();
         self.enter_slice();
         self.enter_domain();
         let this = self.clone();
         self.env.rt.spawn(async move { this.send_events().await });
-        self.changed.notify_all();
-        self.publish(ViewChange { moves_replicas: true, ..ViewChange::default() });
+        self.process.join();
         let tasks: [std::pin::Pin<Box<dyn Future<Output = ()>>>; 3] = [
             Box::pin(self.clone().renew_lease_loop()),
             Box::pin(self.clone().heartbeat_loop()),
@@ -139,7 +132,7 @@ impl Membership {
                         && denials.record(self.env.rt.now()) >= exit_after(&map)
                     {
                         let why = "the leader has denied this node a lease for too long";
-                        return self.request_exit(why.to_owned());
+                        return self.process.request_exit(why.to_owned());
                     }
                     self.env.rt.sleep(RETRY_DELAY.min(interval)).await;
                     if self.env.rt.now() >= ask_peer_at {
@@ -166,7 +159,7 @@ impl Membership {
         // With the first lease, the map is recent enough to delete the replicas that it lacks.
         let moves_replicas = !held && self.env.shared.lease.was_held();
         let grant = Some(Grant { requested_at, length, epoch: reply.epoch });
-        self.publish(ViewChange { map: false, grant, moves_replicas });
+        self.process.publish(ViewChange { map: false, grant, moves_replicas });
     }
 
     /// Fetches the latest map from `from`, or from the leader.

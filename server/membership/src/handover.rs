@@ -2,31 +2,13 @@
 //! running process loses that role.
 
 use std::rc::Rc;
-use std::time::Duration;
 
 use bb_cluster::{Change, NewReplicas, Reconfigure};
-use bb_proto::{ConfigNumber, NodeId, PartitionId};
+use bb_proto::PartitionId;
 
 use crate::Membership;
 
-/// How long new requests are blocked while operations in flight drain. After that the handover is
-/// abandoned.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
-/// A drain also gets the time for this many writes to the commit log, which may be slow.
-const DRAIN_LOG_WRITES: u32 = 8;
-
 impl Membership {
-    /// Drains the partition of `change`. If that fails, nothing has been proposed yet, so the
-    /// partition simply keeps serving.
-    pub(super) async fn drain(&self, change: &NewReplicas) -> bool {
-        let Some(shards) = self.shards() else { return false };
-        let (partition, config) =
-            (PartitionId(change.partition), ConfigNumber(change.entry.config));
-        let log_write = Duration::from_micros(self.env.local_health().log_at_least_us.into());
-        let limit = DRAIN_TIMEOUT + log_write * DRAIN_LOG_WRITES;
-        shards.drain(partition, config, NodeId(change.entry.primary), limit).await
-    }
-
     pub(super) async fn hand_over_one(self: &Rc<Self>, change: NewReplicas) {
         // The request may have overtaken the impairment that is its reason.
         if self.env.local_health().mount_failing_s > 0
@@ -34,7 +16,7 @@ impl Membership {
         {
             self.fetch_map(None).await;
         }
-        if !self.drain(&change).await {
+        if !self.process.drain(&change).await {
             return;
         }
         let (partition, config) = (PartitionId(change.partition), change.entry.config);

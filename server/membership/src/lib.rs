@@ -58,6 +58,7 @@ mod moved_peers;
 mod new_commands;
 mod outdate;
 mod phases;
+mod process;
 mod propose;
 mod raft;
 mod report;
@@ -91,6 +92,7 @@ use bb_transport::Caller;
 
 use env::Env;
 use phases::Lifecycle;
+use process::Process;
 use raft::voter::Voter;
 
 pub use admin::describe_proposal;
@@ -119,9 +121,6 @@ pub struct Membership {
     voter: RefCell<Option<Rc<Voter>>>,
     /// Computes deltas up to this node's current map.
     history: RefCell<MapHistory>,
-    shards: RefCell<Option<Rc<dyn LocalShards>>>,
-    /// True once a graceful shutdown has asked for this process's own `Down`.
-    has_requested_down: Cell<bool>,
     changed: Notify,
     /// The last known leader.
     leader: Cell<Option<NodeId>>,
@@ -135,6 +134,7 @@ pub struct Membership {
     reporting: RefCell<BTreeSet<NodeId>>,
     fetching: Cell<bool>,
     env: Rc<Env>,
+    process: Rc<Process>,
 }
 
 /// The leader's state for its term. Empty on other nodes.
@@ -191,13 +191,12 @@ impl Membership {
     ) -> Rc<Self> {
         let map = shared.map();
         let env = Rc::new(Env { rt, caller, shared, lifecycle: Lifecycle::default() });
+        let process = Process::new(env.clone());
         Rc::new(Self {
             log,
             local,
             voter: RefCell::default(),
             history: RefCell::new(MapHistory::new(&map)),
-            shards: RefCell::default(),
-            has_requested_down: Cell::new(false),
             changed: Notify::new(),
             leader: Cell::new(None),
             backfilled: RefCell::default(),
@@ -207,27 +206,21 @@ impl Membership {
             reporting: RefCell::default(),
             fetching: Cell::new(false),
             env,
+            process,
         })
     }
 
     /// Joins the cluster as a new incarnation, and then keeps `shards` in step with the map.
     /// Call it right after [`Membership::new`], so that they miss no map.
     pub fn start(self: &Rc<Self>, shards: Rc<dyn LocalShards>) {
-        let previous = self.shards.replace(Some(shards));
-        assert!(previous.is_none(), "the membership service starts once");
+        self.process.attach(shards);
         let this = self.clone();
         self.env.rt.spawn(async move { this.run().await });
     }
 
     /// Waits until the map shows this incarnation.
     pub async fn joined(&self) {
-        loop {
-            let changed = self.changed.notified();
-            if self.env.lifecycle.has_joined() {
-                return;
-            }
-            changed.await;
-        }
+        self.process.wait_for(|| self.has_joined().then_some(())).await;
     }
 
     /// Whether the map shows this incarnation.
@@ -238,13 +231,7 @@ impl Membership {
     /// Waits until this process must exit, and returns the reason. The caller should restart it
     /// unless [`Membership::is_removed`].
     pub async fn wait_for_exit(&self) -> String {
-        loop {
-            let changed = self.changed.notified();
-            if let Some(why) = self.env.lifecycle.exit_reason() {
-                return why;
-            }
-            changed.await;
-        }
+        self.process.wait_for(|| self.env.lifecycle.exit_reason()).await
     }
 
     /// Whether the cluster refuses this node with its current log. The operator must then
@@ -253,26 +240,14 @@ impl Membership {
         self.env.lifecycle.is_removed()
     }
 
-    /// Exits without a restart: no process can serve with this log.
-    fn exit_permanently(&self, why: String) {
-        self.env.lifecycle.remove(why.clone());
-        self.request_exit(why);
-    }
-
     /// Ends the lease and makes this process exit, so that it can restart as a new incarnation.
     pub fn request_exit(&self, why: String) {
-        if !self.has_requested_down.get() {
-            tracing::warn!(why, "this process must exit");
-        }
-        drop(self.end_lease());
-        self.env.lifecycle.request_exit(why);
-        self.changed.notify_all();
+        self.process.request_exit(why);
     }
 
     /// Stops the service, ends the lease and shuts the voter down.
     pub fn stop(&self) {
-        self.env.lifecycle.stop();
-        drop(self.end_lease());
+        self.process.stop();
         if let Some(voter) = &*self.voter.borrow() {
             voter.consensus.shutdown();
         }
@@ -328,7 +303,7 @@ impl Membership {
         self.local.persist_map(&self.env.shared.map());
         self.update_voter();
         let moves_replicas = self.env.lifecycle.has_joined() && self.stays_member(entry);
-        self.publish(ViewChange { map: true, moves_replicas, ..ViewChange::default() });
+        self.process.publish(ViewChange { map: true, moves_replicas, ..ViewChange::default() });
     }
 
     /// Returns true if this process is active in the new map, and otherwise makes it exit.
@@ -338,7 +313,7 @@ impl Membership {
         }
         match entry {
             Some(node) if node.damaged || node.has_left() => {
-                self.exit_permanently(NODE_REMOVED.to_owned());
+                self.process.exit_permanently(NODE_REMOVED.to_owned());
             }
             Some(node) if node.is_active() && node.incarnation == self.env.shared.incarnation.0 => {
                 return true;

@@ -54,13 +54,13 @@ impl Membership {
         if !self.env.has_broken_links()
             || self.env.shared.annex().is_excluded(self.env.shared.node.0)
         {
-            return self.request_exit(why);
+            return self.process.request_exit(why);
         }
-        drop(self.end_lease());
+        drop(self.process.end_lease());
         let this = self.clone();
         self.env.rt.spawn(async move {
             this.send_report().await;
-            this.request_exit(why);
+            this.process.request_exit(why);
         });
     }
 

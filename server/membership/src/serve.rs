@@ -116,7 +116,7 @@ impl Membership {
         if let Some(map) = newer {
             self.install_map(map);
         } else if self.env.shared.tick() != tick {
-            self.publish(ViewChange::default());
+            self.process.publish(ViewChange::default());
         }
     }
 

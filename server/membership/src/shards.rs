@@ -1,15 +1,12 @@
 //! The calls from the membership service to the shards of its node. The service runs on the first
 //! shard, and changes that shard's view itself. The others get each change as a message.
 
-use std::rc::Rc;
 use std::time::Duration;
 
 use bb_proto::quorum::ReplicaEnd;
 use bb_proto::{ConfigNumber, NodeId, PartitionId};
 use bb_runtime::Instant;
 use futures_util::future::LocalBoxFuture;
-
-use crate::Membership;
 
 /// A lease, as the leader has granted it.
 #[derive(Clone, Copy)]
@@ -54,20 +51,4 @@ pub trait LocalShards {
 
     /// The end of each replica's log, sorted by partition.
     fn replica_ends(&self) -> LocalBoxFuture<'static, Vec<ReplicaEnd>>;
-}
-
-impl Membership {
-    pub(super) fn shards(&self) -> Option<Rc<dyn LocalShards>> {
-        self.shards.borrow().clone()
-    }
-
-    pub(super) fn publish(&self, change: ViewChange) {
-        self.shards().inspect(|shards| shards.publish(change));
-    }
-
-    /// Ends the lease permanently. The result completes when no shard can use it any more.
-    pub(super) fn end_lease(&self) -> LocalBoxFuture<'static, ()> {
-        self.env.shared.lease.end();
-        self.shards().map_or_else(|| Box::pin(async {}) as _, |shards| shards.end_lease())
-    }
 }

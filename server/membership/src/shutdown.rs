@@ -44,7 +44,7 @@ impl Membership {
             {
                 return;
             }
-            if self.is_cluster_stopping() {
+            if self.process.is_cluster_stopping() {
                 let _ = self.env.rt.timeout(ORDER_TIMEOUT, self.pass_on_stop_order()).await;
                 return;
             }
@@ -104,7 +104,7 @@ impl Membership {
         let map = self.env.shared.map();
         let entries = (0..).map(PartitionId).zip(&map.partitions);
         let wanted = entries.filter_map(|(id, entry)| self.handover_change(id, entry));
-        let drain = async |change| self.drain(&change).await.then_some(change);
+        let drain = async |change| self.process.drain(&change).await.then_some(change);
         let mut drains: FuturesUnordered<_> = wanted.map(drain).collect();
         // Idle partitions go in one command. The others follow as they finish draining.
         while let Some(first) = drains.next().await {
@@ -153,8 +153,7 @@ impl Membership {
     /// Ends the lease and proposes `Down` for this process. Once every shard has confirmed, the
     /// remaining partitions no longer serve, so the map may fail them over at once.
     async fn mark_self_down(self: &Rc<Self>) {
-        self.has_requested_down.set(true);
-        let confirmed = self.end_lease();
+        let confirmed = self.process.prepare_down();
         if !Mutant::DownBeforeShardsConfirm.is_active() {
             confirmed.await;
         }

@@ -191,7 +191,7 @@ impl Membership {
         let map = self.env.shared.map();
         if map.generation() > self.local.generation() {
             // A peer has sent the restored map before this process found it by itself.
-            return self.restart_after_restore();
+            return self.process.restart_after_restore();
         }
         let wanted = map.node(self.env.shared.node).map_or(0, |node| node.voter);
         let own = self.voter.borrow().as_ref().map_or(0, |voter| voter.consensus.number().0);
@@ -223,7 +223,7 @@ impl Membership {
 
     fn start_new_voter(self: &Rc<Self>) {
         if let Err(error) = self.start_voter(RaftReplay::default()) {
-            self.request_exit(format!("cannot start the Raft voter: {error}"));
+            self.process.request_exit(format!("cannot start the Raft voter: {error}"));
         }
     }
 
@@ -240,10 +240,10 @@ impl Membership {
     /// Has this node marked as damaged, because its log has lost entries. A restart would only find
     /// that again.
     async fn give_up_log(self: &Rc<Self>, why: String) {
-        drop(self.end_lease());
+        drop(self.process.end_lease());
         let report = self.report_corruption(self.env.shared.node, &why);
         let _ = self.env.rt.timeout(REPORT_TIMEOUT, report).await;
-        self.exit_permanently(why);
+        self.process.exit_permanently(why);
     }
 
     /// Installs each map that the Raft group commits.
@@ -258,7 +258,7 @@ impl Membership {
                 if matches!(why, StopReason::LogLost { .. }) {
                     return self.give_up_log(why.to_string()).await;
                 }
-                return self.request_exit(format!("the Raft voter has stopped: {why}"));
+                return self.process.request_exit(format!("the Raft voter has stopped: {why}"));
             }
             self.sync_from_raft(voter);
             futures_util::future::select(Box::pin(applied), Box::pin(role)).await;

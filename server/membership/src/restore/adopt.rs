@@ -94,7 +94,7 @@ impl Membership {
         boxed(|| async move {
             while self.env.lifecycle.is_running() {
                 match record::latest_after(&*bfs, &self.env.shared.map()).await {
-                    Ok(Some(_)) => return self.restart_after_restore(),
+                    Ok(Some(_)) => return self.process.restart_after_restore(),
                     Ok(None) => {}
                     Err(error) => {
                         tracing::debug!(%error, "cannot look for a restored map; will retry");
@@ -103,9 +103,5 @@ impl Membership {
                 self.env.rt.sleep(WATCH_INTERVAL).await;
             }
         })
-    }
-
-    pub(crate) fn restart_after_restore(&self) {
-        self.request_exit("an administrator has restored the Raft majority".to_owned());
     }
 }

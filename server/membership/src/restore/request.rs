@@ -105,7 +105,7 @@ impl Membership {
     }
 
     async fn own_survey(&self) -> QuorumSurvey {
-        let replicas = match self.shards() {
+        let replicas = match self.process.shards() {
             Some(shards) => shards.replica_ends().await,
             None => Vec::new(),
         };
