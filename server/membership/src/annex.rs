@@ -37,7 +37,7 @@ impl Membership {
 
     async fn apply_and_fetch(self: &Rc<Self>, command: &Command) -> Result<CommandResult, Failure> {
         let request = Propose { command: command.encode_command() };
-        let reply: ProposeReply = decode(&self.call_leader(Kind::Propose, &request).await?)?;
+        let reply: ProposeReply = decode(&self.group.call_leader(Kind::Propose, &request).await?)?;
         self.update_map().await;
         // Before it has joined, a node has its stored map but no annex.
         if !self.env.lifecycle.has_joined() || self.env.shared.map().epoch < reply.epoch {

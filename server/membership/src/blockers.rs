@@ -31,7 +31,7 @@ impl Membership {
                 let mut waits = process.fencing.waits.status(self.env.rt.now());
                 waits.truncate(REPORTED_MAX);
                 process.observations.update(|own| own.fencing_waits = waits);
-                rounds_led = if self.leading_voter().is_ok() { rounds_led + 1 } else { 0 };
+                rounds_led = if self.group.leading_voter().is_ok() { rounds_led + 1 } else { 0 };
                 if rounds_led >= FIRST_ROUND
                     && let Some(update) = self.blockers_update(rounds_led % ROUNDS_PER_COUNT == 0)
                     && let Err(failure) = self.propose_once(&update).await

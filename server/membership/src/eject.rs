@@ -107,7 +107,7 @@ impl Membership {
             let mut deadline = self.env.rt.now() + LEADER_TIMEOUT;
             loop {
                 let began = self.env.rt.now();
-                let result = match self.leader() {
+                let result = match self.group.leader() {
                     Some(leader) if leader != self.env.shared.node => {
                         self.forward(leader, request).await
                     }
@@ -155,7 +155,7 @@ impl Membership {
         let outgoing =
             Outgoing::new(Kind::Eject, ServiceClass::Control, FORWARD_TIMEOUT, encode(&request));
         let replaced = async {
-            while self.leader() == Some(leader) {
+            while self.group.leader() == Some(leader) {
                 self.env.rt.sleep(RETRY_DELAY).await;
             }
         };
@@ -170,7 +170,7 @@ impl Membership {
     }
 
     async fn eject_as_leader(self: &Rc<Self>, request: Eject) -> Result<EjectReply, Failure> {
-        let voter = self.leading_voter()?;
+        let voter = self.group.leading_voter()?;
         let term = voter.consensus.term();
         if request.preview {
             return Ok(self.judge(&voter, term, request).await?.reply());
@@ -256,10 +256,10 @@ impl Membership {
         };
         let command =
             Command::in_term(Change::Eject(ejection), term).because(cause).encode_command();
-        let executed = match Self::propose_as_leader(voter, command).await {
+        let executed = match voter.propose(command).await {
             Ok(executed) => executed,
             // The command is idempotent, so the next leader can finish the request.
-            Err(_) => return Err(self.not_leader()),
+            Err(_) => return Err(self.group.not_leader()),
         };
         if !executed.rejection.is_empty() {
             tracing::debug!(why = executed.rejection, "an ejection was overtaken; will retry");
@@ -281,7 +281,7 @@ impl Membership {
     /// Surveys the cluster until it has settled, and judges.
     async fn judge(&self, voter: &Voter, term: u64, request: Eject) -> Result<Judgement, Failure> {
         let (mode, deadline) = (mode_of(request), self.env.rt.now() + SETTLE_TIMEOUT);
-        voter.consensus.read_barrier().await.map_err(|_| self.not_leader())?;
+        voter.consensus.read_barrier().await.map_err(|_| self.group.not_leader())?;
         loop {
             let map = voter.replicated.state().map.clone();
             let Some(node) = map.node(NodeId(request.node)).cloned() else {
@@ -394,7 +394,11 @@ impl Membership {
     pub(super) fn check_term(&self, voter: &Voter, term: u64) -> Result<(), Failure> {
         let leads =
             voter.is_leader() && voter.consensus.term() == term && !self.env.lifecycle.is_stopped();
-        if leads && self.leading.borrow().term == term { Ok(()) } else { Err(self.not_leader()) }
+        if leads && self.leading.borrow().term == term {
+            Ok(())
+        } else {
+            Err(self.group.not_leader())
+        }
     }
 
     /// Waits before a retry. Fails if this node no longer leads, or if `deadline` has passed.

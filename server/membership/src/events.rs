@@ -29,13 +29,13 @@ impl Membership {
     #[inline(never)]
     pub fn events(&self, query: EventQuery) -> LocalBoxFuture<'_, Result<EventLog, Failure>> {
         boxed(|| async move {
-            if let Some(voter) = self.current_voter() {
+            if let Some(voter) = self.group.current_voter() {
                 return Ok(voter.replicated.state().events.select(query));
             }
             if query.local {
                 return Err(Failure::new(Code::Busy, "this node is not a Raft voter"));
             }
-            let voter = self.leader().unwrap_or_else(|| self.env.random_voter());
+            let voter = self.group.leader().unwrap_or_else(|| self.env.random_voter());
             decode(
                 &self
                     .env

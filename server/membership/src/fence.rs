@@ -53,7 +53,7 @@ impl Membership {
             let (command, mut targets) = (command.map(Rc::new), BTreeMap::<_, Target>::new());
             while !self.env.lifecycle.is_stopped() {
                 self.env.rt.sleep(POLL_INTERVAL).await;
-                let (map, leads) = (self.env.shared.map(), self.leading_voter().is_ok());
+                let (map, leads) = (self.env.shared.map(), self.group.leading_voter().is_ok());
                 let down: Vec<ProcessId> = (map.nodes.iter())
                     .filter(|node| {
                         leads && matches!(node.state(), NodeState::Down | NodeState::Left)

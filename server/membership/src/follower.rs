@@ -93,7 +93,7 @@ impl Membership {
             let map = self.env.shared.map();
             let interval = Duration::from_millis(u64::from(map.lease_ms / 6).max(1));
             let requested_at = self.env.rt.now();
-            let leader = self.leader();
+            let leader = self.group.leader();
             let request = LeaseRequest {
                 node: self.env.shared.node.0,
                 incarnation: self.env.shared.incarnation.0,
@@ -102,7 +102,7 @@ impl Membership {
                 observations: self.env.observations(),
                 annex_epoch: Some(self.env.shared.annex().epoch),
             };
-            let result = self.call_leader(Kind::Lease, &request).await;
+            let result = self.group.call_leader(Kind::Lease, &request).await;
             if let Err(failure) = &result {
                 log.renewal_failed(leader, failure);
             }
@@ -167,7 +167,7 @@ impl Membership {
         let request = self.map_request();
         let result = match from {
             Some(node) => self.env.call_node(node, Kind::GetMap, &request).await,
-            None => self.call_leader(Kind::GetMap, &request).await,
+            None => self.group.call_leader(Kind::GetMap, &request).await,
         };
         self.accept_map_reply(result);
     }
@@ -226,7 +226,7 @@ impl Membership {
                 changed.await;
                 continue;
             }
-            if let Err(failure) = self.call_leader(Kind::Filled, &Filled { replicas }).await {
+            if let Err(failure) = self.group.call_leader(Kind::Filled, &Filled { replicas }).await {
                 tracing::debug!(%failure, "failed to report completed backfills; will retry");
             }
             self.env.rt.sleep(BACKFILL_REPORT_INTERVAL).await;

@@ -57,7 +57,7 @@ impl Membership {
 
     async fn suspect(&self, (node, incarnation): (NodeId, u64)) {
         let report = Suspect { reporter: self.env.shared.node.0, node: node.0, incarnation };
-        if let Err(failure) = self.call_leader(Kind::Suspect, &report).await {
+        if let Err(failure) = self.group.call_leader(Kind::Suspect, &report).await {
             tracing::debug!(node = node.0, %failure, "failed to report an unresponsive node");
         }
     }

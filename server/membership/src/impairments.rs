@@ -165,7 +165,7 @@ impl Membership {
 
     /// Whether the node runs, and is down only because of its links.
     pub(super) fn is_waiting_for_links(&self, node: NodeId) -> bool {
-        let Ok(voter) = self.leading_voter() else { return false };
+        let Ok(voter) = self.group.leading_voter() else { return false };
         let reported_at = self.leading.borrow().reports.reported_at(node.0);
         let elected_at = self.with_liveness_view(&voter, |_, view| view.elected_at);
         let down_since = self.env.shared.map().node(node).map_or(0, |entry| entry.down_since);

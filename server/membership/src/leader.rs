@@ -116,7 +116,7 @@ impl Membership {
     pub(super) fn spawn_proposal(&self, voter: &Rc<Voter>, command: Command) {
         let voter = voter.clone();
         self.env.rt.spawn(async move {
-            match Self::propose_as_leader(&voter, command.encode_command()).await {
+            match voter.propose(command.encode_command()).await {
                 Ok(executed) if executed.rejection.is_empty() => {}
                 Ok(executed) => tracing::debug!(outcome = outcome(&executed), "command rejected"),
                 Err(failure) => tracing::debug!(%failure, "failed to propose a command"),
@@ -297,12 +297,12 @@ impl Membership {
         self: &Rc<Self>,
         request: LeaseRequest,
     ) -> Result<LeaseReply, Failure> {
-        let voter = self.leading_voter()?;
+        let voter = self.group.leading_voter()?;
         // Before the barrier, so that a slow Raft log does not look like a silent node.
         self.record_report(request.node, request.incarnation, request.observations);
         let barrier = voter.consensus.read_barrier().await;
         if barrier.is_err() {
-            return Err(self.not_leader());
+            return Err(self.group.not_leader());
         }
         // No await from here on: the checks and the grant must be atomic.
         self.sync_from_raft(&voter);
@@ -311,7 +311,7 @@ impl Membership {
         let mut leading = self.leading.borrow_mut();
         let leading = &mut *leading;
         if leading.term != voter.consensus.term() {
-            return Err(self.not_leader());
+            return Err(self.group.not_leader());
         }
         let state = voter.replicated.state();
         let entry = state.map.node(node);
@@ -352,7 +352,7 @@ impl Membership {
     }
 
     pub(super) fn handle_suspect(&self, report: &Suspect) -> Result<(), Failure> {
-        self.leading_voter()?;
+        self.group.leading_voter()?;
         let now = self.env.now();
         let mut leading = self.leading.borrow_mut();
         let suspect = Duration::from_millis(self.env.shared.map().suspect_ms.into());
@@ -370,19 +370,9 @@ impl Membership {
     }
 
     pub(super) fn handle_backfilled(&self, replicas: Vec<FilledReplica>) -> Result<(), Failure> {
-        self.leading_voter()?;
+        self.group.leading_voter()?;
         self.leading.borrow_mut().backfilled.extend(replicas);
         Ok(())
-    }
-
-    pub(super) fn leading_voter(&self) -> Result<Rc<Voter>, Failure> {
-        let voter = self.voter.borrow().clone().filter(|voter| voter.is_leader());
-        voter.ok_or_else(|| self.not_leader())
-    }
-
-    pub(super) fn not_leader(&self) -> Failure {
-        let hint = self.leader().filter(|leader| *leader != self.env.shared.node);
-        Failure::new(Code::NotLeader, "").with_value(hint.map_or(0, |node| node.0.into()))
     }
 }
 

@@ -93,7 +93,7 @@ use bb_transport::Caller;
 use env::Env;
 use phases::Lifecycle;
 use process::Process;
-use raft::voter::Voter;
+use raft::group::RaftGroup;
 
 pub use admin::describe_proposal;
 pub use device_loss::DeviceLoss;
@@ -118,12 +118,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 pub struct Membership {
     log: Rc<Log>,
     local: Rc<LocalStore>,
-    voter: RefCell<Option<Rc<Voter>>>,
     /// Computes deltas up to this node's current map.
     history: RefCell<MapHistory>,
     changed: Notify,
-    /// The last known leader.
-    leader: Cell<Option<NodeId>>,
     /// Completed backfills to report to the leader.
     backfilled: RefCell<BTreeSet<FilledReplica>>,
     /// The tenures of this node that wait for the permission to commit.
@@ -135,6 +132,7 @@ pub struct Membership {
     fetching: Cell<bool>,
     env: Rc<Env>,
     process: Rc<Process>,
+    group: Rc<RaftGroup>,
 }
 
 /// The leader's state for its term. Empty on other nodes.
@@ -192,13 +190,12 @@ impl Membership {
         let map = shared.map();
         let env = Rc::new(Env { rt, caller, shared, lifecycle: Lifecycle::default() });
         let process = Process::new(env.clone());
+        let group = RaftGroup::new(env.clone());
         Rc::new(Self {
             log,
             local,
-            voter: RefCell::default(),
             history: RefCell::new(MapHistory::new(&map)),
             changed: Notify::new(),
-            leader: Cell::new(None),
             backfilled: RefCell::default(),
             outdating: RefCell::default(),
             leading: RefCell::default(),
@@ -207,6 +204,7 @@ impl Membership {
             fetching: Cell::new(false),
             env,
             process,
+            group,
         })
     }
 
@@ -248,41 +246,32 @@ impl Membership {
     /// Stops the service, ends the lease and shuts the voter down.
     pub fn stop(&self) {
         self.process.stop();
-        if let Some(voter) = &*self.voter.borrow() {
+        if let Some(voter) = &self.group.voter() {
             voter.consensus.shutdown();
         }
     }
 
     /// The current leader, if known.
     pub fn leader(&self) -> Option<NodeId> {
-        let known =
-            self.current_voter().and_then(|voter| voter.leader_node(&self.env.shared.map()));
-        // A voter whose log has stalled learns of no election.
-        known.filter(|_| self.env.local_health().log_stalled_s == 0).or(self.leader.get())
-    }
-
-    /// This node's voter, unless the map has dropped it. Such a voter receives no more messages.
-    fn current_voter(&self) -> Option<Rc<Voter>> {
-        let map = self.env.shared.map();
-        self.voter.borrow().clone().filter(|voter| !map.is_former_voter(voter.consensus.number().0))
+        self.group.leader()
     }
 
     /// The Raft term as this node knows it, or 0 if it is not a voter.
     pub fn term(&self) -> u64 {
-        self.current_voter().map_or(0, |voter| voter.consensus.term())
+        self.group.current_voter().map_or(0, |voter| voter.consensus.term())
     }
 
     /// The Raft voters as this node knows them. Empty if it is not a voter. During a change they
     /// include those being replaced, because a majority of those is still needed too.
     pub fn raft_voters(&self) -> Vec<u64> {
-        let Some(voter) = self.current_voter() else { return Vec::new() };
+        let Some(voter) = self.group.current_voter() else { return Vec::new() };
         let status = voter.consensus.status();
         status.voters.union(&status.voters_outgoing).map(|number| number.0).collect()
     }
 
     /// Checkpoints the Raft stream. Returns `None` if this node is not a voter.
     pub fn checkpoint_raft_log(&self) -> Option<raft::storage::WriteFuture> {
-        self.voter.borrow().as_ref().map(|voter| voter.store.checkpoint_now())
+        self.group.voter().map(|voter| voter.store.checkpoint_now())
     }
 
     /// The node's local state.
@@ -308,7 +297,7 @@ impl Membership {
 
     /// Returns true if this process is active in the new map, and otherwise makes it exit.
     fn stays_member(self: &Rc<Self>, entry: Option<NodeEntry>) -> bool {
-        if self.leading_voter().is_ok() {
+        if self.group.leading_voter().is_ok() {
             self.env.broadcast_epoch();
         }
         match entry {

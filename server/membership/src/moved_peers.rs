@@ -47,7 +47,7 @@ impl Membership {
             return;
         }
         tracing::debug!(node = peer.0, address = record.address, "a peer has a new address");
-        if let Some(voter) = self.voter.borrow().as_ref().filter(|_| entry.voter != 0) {
+        if let Some(voter) = self.group.voter().filter(|_| entry.voter != 0) {
             voter.moved.record(&map, VoterNumber(entry.voter), &record.address);
         }
         self.fetch_map_at(&Address::from(record.address.as_str())).await;

@@ -3,52 +3,29 @@
 use std::rc::Rc;
 
 use bb_cluster::{Change, Command, CommandResult, DeviceIncarnation, NodeIncarnation, Started};
-use bb_context::event_queue::unix_ms;
 use bb_mutants::Mutant;
 use bb_proto::cluster::{Propose, ProposeReply};
 use bb_proto::meta::decode;
 use bb_proto::{Code, DeviceId, Failure, Kind, NodeId};
 use bb_runtime::boxed;
 use futures_util::future::LocalBoxFuture;
-use prost::Message;
 
 use crate::raft::voter::Voter;
 use crate::{Membership, NODE_REMOVED, RETRY_DELAY, outcome};
 
 impl Membership {
-    /// Calls the leader. If it is unknown, calls a random voter and remembers the leader hint in
-    /// its reply.
-    pub(super) async fn call_leader<M: Message>(
-        &self,
-        kind: Kind,
-        message: &M,
-    ) -> Result<Vec<u8>, Failure> {
-        let leader = self.leader().unwrap_or_else(|| self.env.random_voter());
-        let reply = self.env.call_node(leader, kind, message).await;
-        match &reply {
-            Ok(_) => self.leader.set(Some(leader)),
-            Err(failure) if failure.kind() == Code::NotLeader => {
-                let hint = u32::try_from(failure.value).unwrap_or(0);
-                self.leader.set((hint != 0 && hint != leader.0).then_some(NodeId(hint)));
-            }
-            Err(failure) if failure.kind() == Code::Busy => self.leader.set(None),
-            Err(_) => {}
-        }
-        reply
-    }
-
     /// Proposes a command without retrying.
     pub(super) async fn propose_once(&self, command: &Command) -> Result<CommandResult, Failure> {
         if matches!(command.change, Some(Change::Started(_))) {
             self.report_before_joining().await?;
         }
-        let own = self.voter.borrow().clone().filter(|voter| voter.is_leader());
+        let own = self.group.voter().filter(|voter| voter.is_leader());
         if let Some(voter) = own {
             self.check_lease_expired(&voter, command)?;
-            return Self::propose_as_leader(&voter, command.encode_command()).await;
+            return voter.propose(command.encode_command()).await;
         }
         let request = Propose { command: command.encode_command() };
-        let reply: ProposeReply = decode(&self.call_leader(Kind::Propose, &request).await?)?;
+        let reply: ProposeReply = decode(&self.group.call_leader(Kind::Propose, &request).await?)?;
         decode(&reply.outcome)
     }
 
@@ -78,38 +55,6 @@ impl Membership {
             leading.corrupt.insert(NodeId(name.node));
         }
         Err(Failure::new(Code::Busy, "the node may still hold a lease"))
-    }
-
-    /// Checks a command before it enters the Raft log, and adds the leader's term and the events.
-    fn complete(voter: &Voter, bytes: Vec<u8>) -> Result<Vec<u8>, Failure> {
-        // A command in the log that cannot be decoded would stop every voter.
-        let parse = |bytes: &[u8]| {
-            Command::decode_command(bytes)
-                .map_err(|error| Failure::new(Code::Invalid, error.to_string()))
-        };
-        let (command, state) = (parse(&bytes)?, voter.replicated.state());
-        let bytes = Self::stamp_term(bytes, voter.consensus.term());
-        let events = command.describe(&state, unix_ms(&voter.rt));
-        if events.is_empty() {
-            return Ok(bytes);
-        }
-        Ok(parse(&bytes)?.with_events(events).encode_command())
-    }
-
-    /// Proposes a command on this node, which must be the leader.
-    pub(super) async fn propose_as_leader(
-        voter: &Rc<Voter>,
-        command: Vec<u8>,
-    ) -> Result<CommandResult, Failure> {
-        if !voter.catch_up().await {
-            return Err(Failure::new(Code::NotLeader, ""));
-        }
-        let command = Self::complete(voter, command)?;
-        match voter.consensus.propose(command).await {
-            Ok(bytes) => decode(&bytes),
-            Err(bb_consensus::ProposeError::NotLeader(_)) => Err(Failure::new(Code::NotLeader, "")),
-            Err(error) => Err(Failure::new(Code::Busy, error.to_string())),
-        }
     }
 
     /// Retries a proposal until it is applied or rejected.

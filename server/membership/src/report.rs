@@ -32,7 +32,7 @@ impl Membership {
         let send = |to: Option<NodeId>| async move {
             self.env.call_node(to?, Kind::Report, report).await.ok()
         };
-        join(send(self.leader()), send(self.env.random_peer())).await;
+        join(send(self.group.leader()), send(self.env.random_peer())).await;
     }
 
     /// Lets the leader exclude this node before it rejoins over a link that has just failed.
@@ -44,7 +44,7 @@ impl Membership {
         if has_moved || !self.env.has_broken_links() {
             return Ok(());
         }
-        self.call_leader(Kind::Report, &self.env.own_report()).await.map(drop)
+        self.group.call_leader(Kind::Report, &self.env.own_report()).await.map(drop)
     }
 
     /// Makes this process exit because it was marked down. Its successor will not know which links
@@ -65,9 +65,9 @@ impl Membership {
     }
 
     pub(super) async fn handle_report(&self, report: Report) -> Result<(), Failure> {
-        let Ok(voter) = self.leading_voter() else {
-            let leader = self.leader().filter(|_| !report.is_forwarded);
-            let leader = leader.ok_or_else(|| self.not_leader())?;
+        let Ok(voter) = self.group.leading_voter() else {
+            let leader = self.group.leader().filter(|_| !report.is_forwarded);
+            let leader = leader.ok_or_else(|| self.group.not_leader())?;
             let report = Report { is_forwarded: true, ..report };
             return self.env.call_node(leader, Kind::Report, &report).await.map(drop);
         };
@@ -76,7 +76,7 @@ impl Membership {
             && !self.env.shared.annex().is_excluded(report.node);
         self.record_report(report.node, report.incarnation, report.observations);
         if may_rejoin_too_soon && let Some(proposal) = self.judge_impairments(&voter) {
-            Self::propose_as_leader(&voter, proposal.encode_command()).await?;
+            voter.propose(proposal.encode_command()).await?;
         }
         Ok(())
     }

@@ -86,7 +86,7 @@ impl Membership {
     }
 
     async fn get_map(self: &Rc<Self>, request: GetMap, peer: &Peer) -> GetMapReply {
-        if let Some(voter) = &*self.voter.borrow() {
+        if let Some(voter) = &self.group.voter() {
             self.sync_from_raft(voter);
         }
         let audience = self.audience(peer).await;
@@ -139,7 +139,7 @@ impl Membership {
         if self.env.shared.map().is_former_voter(messages.from) {
             return Err(Failure::new(Code::Denied, "the sender is no longer a voter"));
         }
-        let voter = self.voter.borrow().clone();
+        let voter = self.group.voter();
         let Some(voter) = voter else { return Ok(()) };
         let from = VoterNumber(messages.from);
         voter.moved.record(&self.env.shared.map(), from, &messages.address);
@@ -152,13 +152,15 @@ impl Membership {
     }
 
     async fn handle_propose(self: &Rc<Self>, request: Propose) -> Result<ProposeReply, Failure> {
-        let voter = self.leading_voter()?;
+        let voter = self.group.leading_voter()?;
         // A command that cannot be decoded is rejected below, before it enters the log.
         if let Ok(command) = Command::decode_command(&request.command) {
             self.check_lease_expired(&voter, &command)?;
         }
-        let executed = match Self::propose_as_leader(&voter, request.command).await {
-            Err(failure) if failure.kind() == Code::NotLeader => return Err(self.not_leader()),
+        let executed = match voter.propose(request.command).await {
+            Err(failure) if failure.kind() == Code::NotLeader => {
+                return Err(self.group.not_leader());
+            }
             other => other?,
         };
         self.sync_from_raft(&voter);

@@ -10,8 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_cluster::{
-    Change, Command, NewReplicas, NodeEntry, NodeIncarnation, PartitionEntry, Reconfigure,
-    fail_over,
+    Change, NewReplicas, NodeEntry, NodeIncarnation, PartitionEntry, Reconfigure, fail_over,
 };
 use bb_mutants::Mutant;
 use bb_proto::{Kind, PartitionId};
@@ -65,7 +64,7 @@ impl Membership {
     /// On a voter, waits until every other server has this map or has stopped. They could not learn
     /// of the order once the voters are gone.
     async fn pass_on_stop_order(&self) {
-        if self.current_voter().is_none() {
+        if self.group.current_voter().is_none() {
             return;
         }
         let map = self.env.shared.map();
@@ -139,7 +138,7 @@ impl Membership {
     }
 
     async fn transfer_leadership(&self) {
-        let voter = self.voter.borrow().clone();
+        let voter = self.group.voter();
         let Some(voter) = voter else { return };
         loop {
             let changed = voter.consensus.changed().notified();
@@ -171,17 +170,6 @@ impl Membership {
                 why = executed.rejection,
                 "could not mark this node down before shutdown"
             );
-        }
-    }
-
-    /// Adds the leader's term to a `Down` that has none. A process proposes its own `Down` without
-    /// knowing the term. That is safe in any term, because it has ended its lease permanently.
-    pub(super) fn stamp_term(command: Vec<u8>, term: u64) -> Vec<u8> {
-        match Command::decode_command(&command) {
-            Ok(Command { change: Some(Change::Down(name)), term: 0, .. }) => {
-                Command::in_term(Change::Down(name), term).encode_command()
-            }
-            _ => command,
         }
     }
 }

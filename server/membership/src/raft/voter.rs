@@ -6,11 +6,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_bfs::BfsError;
-use bb_cluster::{ClusterMap, ClusterState, MapError};
+use bb_cluster::{Change, ClusterMap, ClusterState, Command, CommandResult, MapError};
 use bb_commitlog::{Log, LogError};
 use bb_consensus::{Consensus, CreateError, Role, Settings, StartError, StopReason, VoterNumber};
 use bb_context::Stream;
-use bb_proto::NodeId;
+use bb_context::event_queue::unix_ms;
+use bb_proto::meta::decode;
+use bb_proto::{Code, Failure, NodeId};
 use bb_runtime::{Rt, boxed};
 use futures_util::future::LocalBoxFuture;
 
@@ -47,7 +49,7 @@ pub enum VoterError {
 
 /// This node's member of the Raft group.
 pub(crate) struct Voter {
-    pub(crate) rt: Rt,
+    rt: Rt,
     pub(crate) consensus: Consensus,
     pub(crate) replicated: Rc<ReplicatedState>,
     pub(crate) store: Rc<RaftStorage>,
@@ -111,6 +113,46 @@ impl Voter {
         };
         known(&self.replicated.state().map).or_else(|| known(map))
     }
+
+    /// Proposes a command on this voter, which must be the leader.
+    pub(crate) async fn propose(&self, command: Vec<u8>) -> Result<CommandResult, Failure> {
+        if !self.catch_up().await {
+            return Err(Failure::new(Code::NotLeader, ""));
+        }
+        let command = self.complete(command)?;
+        match self.consensus.propose(command).await {
+            Ok(bytes) => decode(&bytes),
+            Err(bb_consensus::ProposeError::NotLeader(_)) => Err(Failure::new(Code::NotLeader, "")),
+            Err(error) => Err(Failure::new(Code::Busy, error.to_string())),
+        }
+    }
+
+    /// Checks a command before it enters the Raft log, and adds the leader's term and the events.
+    fn complete(&self, bytes: Vec<u8>) -> Result<Vec<u8>, Failure> {
+        // A command in the log that cannot be decoded would stop every voter.
+        let parse = |bytes: &[u8]| {
+            Command::decode_command(bytes)
+                .map_err(|error| Failure::new(Code::Invalid, error.to_string()))
+        };
+        let (command, state) = (parse(&bytes)?, self.replicated.state());
+        let bytes = Self::stamp_term(bytes, self.consensus.term());
+        let events = command.describe(&state, unix_ms(&self.rt));
+        if events.is_empty() {
+            return Ok(bytes);
+        }
+        Ok(parse(&bytes)?.with_events(events).encode_command())
+    }
+
+    /// Adds the leader's term to a `Down` that has none. A process proposes its own `Down` without
+    /// knowing the term. That is safe in any term, because it has ended its lease permanently.
+    fn stamp_term(command: Vec<u8>, term: u64) -> Vec<u8> {
+        match Command::decode_command(&command) {
+            Ok(Command { change: Some(Change::Down(name)), term: 0, .. }) => {
+                Command::in_term(Change::Down(name), term).encode_command()
+            }
+            _ => command,
+        }
+    }
 }
 
 impl Membership {
@@ -161,7 +203,7 @@ impl Membership {
             changing,
             caught_up,
         });
-        *self.voter.borrow_mut() = Some(voter.clone());
+        self.group.set_voter(voter.clone());
         self.env.rt.spawn(self.clone().record_elections(voter.clone()));
         let this = self.clone();
         self.env.rt.spawn({
@@ -176,7 +218,7 @@ impl Membership {
     /// Retires the stream of a previous voter id. This must precede the new voter's first record,
     /// or the next replay would mix the records of two voters.
     fn retire_raft_log(&self) -> Result<(), VoterError> {
-        let is_idle = self.voter.borrow().as_ref().is_none_or(|former| former.store.is_idle());
+        let is_idle = self.group.voter().is_none_or(|former| former.store.is_idle());
         assert!(is_idle, "the former voter has no write in flight");
         match self.log.retire(Stream::Map.id()) {
             // The log preserves the order, so no later record becomes durable before the
@@ -194,12 +236,12 @@ impl Membership {
             return self.process.restart_after_restore();
         }
         let wanted = map.node(self.env.shared.node).map_or(0, |node| node.voter);
-        let own = self.voter.borrow().as_ref().map_or(0, |voter| voter.consensus.number().0);
+        let own = self.group.voter().map_or(0, |voter| voter.consensus.number().0);
         if wanted == own || wanted == 0 {
             // A removed voter cannot lead. It is discarded at the next start, or for a new id.
             return;
         }
-        let former = self.voter.borrow().clone();
+        let former = self.group.voter();
         match former {
             None => self.start_new_voter(),
             Some(former) => drop(self.env.rt.spawn(self.clone().replace_voter(former))),
@@ -214,8 +256,7 @@ impl Membership {
         while !former.store.is_idle() {
             self.env.rt.sleep(RETRY_DELAY).await;
         }
-        let is_present =
-            self.voter.borrow().as_ref().is_some_and(|voter| Rc::ptr_eq(voter, &former));
+        let is_present = self.group.voter().is_some_and(|voter| Rc::ptr_eq(&voter, &former));
         if is_present && self.env.lifecycle.is_running() {
             self.start_new_voter();
         }
@@ -229,7 +270,7 @@ impl Membership {
 
     /// The error, if the voter has stopped at an entry that a restart would only find again.
     pub fn voter_error(&self) -> Option<VoterError> {
-        match self.voter.borrow().as_ref()?.consensus.stopped()? {
+        match self.group.voter()?.consensus.stopped()? {
             reason @ (StopReason::Log { .. } | StopReason::Machine(_)) => {
                 Some(VoterError::Incompatible(reason))
             }

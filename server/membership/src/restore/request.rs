@@ -120,7 +120,7 @@ impl Membership {
             replicas,
             ..QuorumSurvey::default()
         };
-        if let Some(voter) = &*self.voter.borrow() {
+        if let Some(voter) = &self.group.voter() {
             add_raft_state(&mut survey, voter, &map);
         }
         survey
