@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_cluster::{Command, Event, EventKind, EventLog, EventQuery, RebuildWatch};
+use bb_cluster::{Command, Event, EventKind, EventLog, EventQuery};
 use bb_context::authorize::visible_user;
 use bb_context::event_queue::unix_ms;
 use bb_proto::meta::decode;
@@ -17,8 +17,6 @@ use crate::raft::voter::Voter;
 
 /// How often a node looks for events that its shards have queued.
 const SEND_INTERVAL: Duration = Duration::from_millis(500);
-/// How often the leader looks at the reported rebuild.
-const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Membership {
     /// Reads the event log. A voter replies from its own copy, so the log stays readable without a
@@ -79,27 +77,11 @@ impl Membership {
                 let (this, voter) = (self.clone(), voter.clone());
                 self.env.rt.spawn(async move {
                     this.record_election(&voter, term, previous).await;
-                    this.record_rebuilds(&voter, term).await;
+                    this.leader.record_rebuilds(&voter, term).await;
                 });
             }
             previous = voter.leader_node(&self.env.shared.map()).or(previous);
             changed.await;
-        }
-    }
-
-    async fn record_rebuilds(&self, voter: &Voter, term: u64) {
-        let mut watch = RebuildWatch::new(&voter.replicated.state().events, self.env.now());
-        while voter.is_leader() && voter.consensus.term() == term {
-            let event = {
-                let (state, leading) = (voter.replicated.state(), self.leading.borrow());
-                let reports = leading.reports.current(&state.map, self.env.now());
-                let work: Vec<_> = reports.map(|(node, own)| (node, own.rebuild)).collect();
-                watch.observe(&state, &work, self.env.now())
-            };
-            if let Some(event) = event {
-                self.env.shared.record_event(&self.env.rt, event);
-            }
-            self.env.rt.sleep(WATCH_INTERVAL).await;
         }
     }
 

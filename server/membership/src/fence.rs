@@ -18,6 +18,14 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const PERMISSION_LIFETIME: Duration = Duration::from_secs(5);
 /// Time for the requests that a host sent just before its power-off.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
+/// How often a node reports its waits for fencing.
+const ROUND_INTERVAL: Duration = Duration::from_millis(500);
+/// A new leader has the reports of all nodes after this many rounds.
+const FIRST_ROUND: u64 = 4;
+/// Each update raises the map's epoch, so a mere change of the counts waits for up to 30 s.
+const ROUNDS_PER_COUNT: u64 = 60;
+/// A lease request must fit into a small packet.
+const REPORTED_MAX: usize = 8;
 
 /// A run of the fence command. Dropping it ends the command.
 pub type FenceFuture = LocalBoxFuture<'static, Result<(), String>>;
@@ -103,7 +111,7 @@ impl Membership {
         // The lock of a host that is starting again only awaits its eviction.
         if !map.is_down(process)
             || id.node == self.env.shared.node
-            || self.is_starting(id.node)
+            || self.leader.is_starting(id.node)
             || record.retired.contains(&process)
             || record.has_recent_run(process.node, tick)
         {
@@ -194,6 +202,28 @@ impl Membership {
                 self.process.request_exit(
                     "the cluster has marked this node down, and cannot reach it".into(),
                 );
+            }
+        })
+    }
+
+    /// Reports this node's waits for fencing until it stops. The leader also publishes all waits.
+    #[inline(never)]
+    pub fn report_blockers(self: Rc<Self>) -> LocalBoxFuture<'static, ()> {
+        boxed(|| async move {
+            let (process, mut rounds_led) = (&self.env.shared.process_wide, 0);
+            while !self.env.lifecycle.is_stopped() {
+                self.env.rt.sleep(ROUND_INTERVAL).await;
+                let mut waits = process.fencing.waits.status(self.env.rt.now());
+                waits.truncate(REPORTED_MAX);
+                process.observations.update(|own| own.fencing_waits = waits);
+                rounds_led = if self.group.leading_voter().is_ok() { rounds_led + 1 } else { 0 };
+                if rounds_led >= FIRST_ROUND
+                    && let Some(update) =
+                        self.leader.blockers_update(rounds_led % ROUNDS_PER_COUNT == 0)
+                    && let Err(failure) = self.propose_once(&update).await
+                {
+                    tracing::debug!(%failure, "failed to publish the blocking nodes; will retry");
+                }
             }
         })
     }

@@ -1,24 +1,35 @@
 //! The duties of the Raft leader: advancing the tick, granting leases, detecting failures and
 //! running the planner.
 
+mod blockers;
+mod eject;
+mod impairments;
+mod starting;
+mod voter_changes;
+
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
 use bb_cluster::{
-    Audience, Change, ClusterState, Command, DownDecision, LivenessView, NodeIncarnation,
-    NodeState, PlanInput, Reconfigure, Suspicion, Tick, decide_down, plan,
+    Change, ClusterState, Command, DownDecision, LeaseHistory, LivenessView, NodeIncarnation,
+    NodeState, PlanInput, PlanLimits, RebuildWatch, Reconfigure, StartWatch, Suspicion, Tick,
+    decide_down, plan,
 };
 use bb_mutants::Mutant;
 use bb_proto::cluster::{FilledReplica, HandOver, Lease as LeaseRequest, LeaseReply, Suspect};
 use bb_proto::{Code, ConfigNumber, Failure, Incarnation, Kind, NodeId, PartitionId};
-use bb_transport::Role;
 use prost::Message;
 
+use crate::env::Env;
+use crate::leader::voter_changes::is_changing_voters;
+use crate::outcome;
+use crate::raft::group::RaftGroup;
 use crate::raft::voter::Voter;
-use crate::voter_changes::is_changing_voters;
-use crate::{LeaderState, Membership, outcome};
 
+/// How often the leader looks at the reported rebuild.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval of the leader's main loop.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Iterations of the main loop per planning round.
@@ -33,6 +44,39 @@ const URGENT_HANDOVER_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// Length of a tick.
 const TICK: Duration = Duration::from_secs(1);
 
+/// The duties of this node while it leads. It changes the map only through Raft.
+pub(crate) struct Leader {
+    env: Rc<Env>,
+    group: Rc<RaftGroup>,
+    limits: PlanLimits,
+    leading: RefCell<LeaderState>,
+}
+
+/// The leader's state for its term. Empty on other nodes.
+#[derive(Default)]
+struct LeaderState {
+    term: u64,
+    grants: u64,
+    last_grants: BTreeMap<NodeId, u64>,
+    /// Nodes that have a corrupt log and may still hold a lease.
+    corrupt: BTreeSet<NodeId>,
+    leases: BTreeMap<NodeId, LeaseHistory>,
+    suspicions: Vec<Suspicion>,
+    reports: bb_cluster::Reports,
+    /// The earliest time at which an impaired leader tries again to step down.
+    next_transfer_at: Duration,
+    going_down: BTreeSet<NodeId>,
+    backfilled: BTreeSet<FilledReplica>,
+    states: BTreeMap<NodeId, (i32, u64, Duration)>,
+    /// The configuration and time of the last handover request for each partition.
+    handover_requests: BTreeMap<PartitionId, (ConfigNumber, Duration)>,
+    ejections: eject::Ejections,
+    /// The voters of the Raft group after this term's last change, once that is durable.
+    confirmed_voters: Option<BTreeSet<bb_consensus::VoterNumber>>,
+    /// The starts of nodes that are down, by node and by the tick at which it went down.
+    starts: BTreeMap<(u32, u64), StartWatch>,
+}
+
 impl LeaderState {
     /// Forgets an earlier term. The leader enters a term again if it could not confirm its
     /// leadership, and an ejection may have begun meanwhile.
@@ -43,8 +87,18 @@ impl LeaderState {
     }
 }
 
-impl Membership {
-    pub(super) async fn lead_when_elected(self: Rc<Self>, voter: Rc<Voter>) {
+fn is_current_backfill(state: &ClusterState, replica: &FilledReplica) -> bool {
+    state.map.partition(PartitionId(replica.partition)).is_some_and(|entry| {
+        entry.config == replica.config && entry.filling.contains(&replica.node)
+    })
+}
+
+impl Leader {
+    pub(crate) fn new(env: Rc<Env>, group: Rc<RaftGroup>, limits: PlanLimits) -> Rc<Self> {
+        Rc::new(Self { env, group, limits, leading: RefCell::default() })
+    }
+
+    pub(crate) async fn lead_when_elected(self: Rc<Self>, voter: Rc<Voter>) {
         loop {
             let changed = voter.consensus.changed().notified();
             if voter.consensus.stopped().is_some() || self.env.lifecycle.is_stopped() {
@@ -113,7 +167,7 @@ impl Membership {
     }
 
     /// Proposes a command without waiting for the result.
-    pub(super) fn spawn_proposal(&self, voter: &Rc<Voter>, command: Command) {
+    fn spawn_proposal(&self, voter: &Rc<Voter>, command: Command) {
         let voter = voter.clone();
         self.env.rt.spawn(async move {
             match voter.propose(command.encode_command()).await {
@@ -148,7 +202,7 @@ impl Membership {
         }
     }
 
-    pub(super) fn with_liveness_view<T>(
+    fn with_liveness_view<T>(
         &self,
         voter: &Voter,
         decide: impl FnOnce(&ClusterState, &LivenessView<'_>) -> T,
@@ -292,20 +346,13 @@ impl Membership {
         }
     }
 
-    /// Grants a lease.
-    pub(super) async fn grant_lease(
-        self: &Rc<Self>,
-        request: LeaseRequest,
+    /// Grants a lease, without its map. The caller has confirmed the leadership and installed the
+    /// voter's map, with no await since.
+    pub(crate) fn grant_lease(
+        &self,
+        voter: &Voter,
+        request: &LeaseRequest,
     ) -> Result<LeaseReply, Failure> {
-        let voter = self.group.leading_voter()?;
-        // Before the barrier, so that a slow Raft log does not look like a silent node.
-        self.record_report(request.node, request.incarnation, request.observations);
-        let barrier = voter.consensus.read_barrier().await;
-        if barrier.is_err() {
-            return Err(self.group.not_leader());
-        }
-        // No await from here on: the checks and the grant must be atomic.
-        self.sync_from_raft(&voter);
         let now = self.env.now();
         let node = NodeId(request.node);
         let mut leading = self.leading.borrow_mut();
@@ -342,16 +389,12 @@ impl Membership {
             lease_ms: state.map.lease_ms,
             epoch: state.map.epoch,
             tick: state.tick.0,
-            map: Some(self.with_annex(
-                self.map_update(request.epoch, true, Audience::Trusted),
-                request.annex_epoch,
-                Role::Server,
-            )),
+            map: None,
             grant: leading.grants,
         })
     }
 
-    pub(super) fn handle_suspect(&self, report: &Suspect) -> Result<(), Failure> {
+    pub(crate) fn handle_suspect(&self, report: &Suspect) -> Result<(), Failure> {
         self.group.leading_voter()?;
         let now = self.env.now();
         let mut leading = self.leading.borrow_mut();
@@ -369,17 +412,55 @@ impl Membership {
         Ok(())
     }
 
-    pub(super) fn handle_backfilled(&self, replicas: Vec<FilledReplica>) -> Result<(), Failure> {
+    pub(crate) fn handle_backfilled(&self, replicas: Vec<FilledReplica>) -> Result<(), Failure> {
         self.group.leading_voter()?;
         self.leading.borrow_mut().backfilled.extend(replicas);
         Ok(())
     }
-}
 
-fn is_current_backfill(state: &ClusterState, replica: &FilledReplica) -> bool {
-    state.map.partition(PartitionId(replica.partition)).is_some_and(|entry| {
-        entry.config == replica.config && entry.filling.contains(&replica.node)
-    })
+    /// Defers a `Damaged` command for an active node, which may still be serving. The leader
+    /// proposes the command itself once the node's leases have expired. Also defers the `Started`
+    /// of a node that is being ejected or is excluded.
+    pub(crate) fn check_lease_expired(
+        &self,
+        voter: &Voter,
+        command: &Command,
+    ) -> Result<(), Failure> {
+        if let Some(Change::Started(started)) = &command.change
+            && self.leading.borrow().ejections.current == Some(NodeId(started.node))
+        {
+            return Err(Failure::new(Code::Busy, "the node is being ejected"));
+        }
+        if let Some(Change::Started(started)) = &command.change {
+            Self::check_not_excluded(voter, started)?;
+        }
+        let Some(Change::Damaged(name)) = &command.change else { return Ok(()) };
+        let is_serving = voter.replicated.state().map.is_active(name.node);
+        if !is_serving || Mutant::SkipLeaseWait.is_active() {
+            return Ok(());
+        }
+        let mut leading = self.leading.borrow_mut();
+        if leading.term == voter.consensus.term() {
+            leading.corrupt.insert(NodeId(name.node));
+        }
+        Err(Failure::new(Code::Busy, "the node may still hold a lease"))
+    }
+
+    pub(crate) async fn record_rebuilds(&self, voter: &Voter, term: u64) {
+        let mut watch = RebuildWatch::new(&voter.replicated.state().events, self.env.now());
+        while voter.is_leader() && voter.consensus.term() == term {
+            let event = {
+                let (state, leading) = (voter.replicated.state(), self.leading.borrow());
+                let reports = leading.reports.current(&state.map, self.env.now());
+                let work: Vec<_> = reports.map(|(node, own)| (node, own.rebuild)).collect();
+                watch.observe(&state, &work, self.env.now())
+            };
+            if let Some(event) = event {
+                self.env.shared.record_event(&self.env.rt, event);
+            }
+            self.env.rt.sleep(WATCH_INTERVAL).await;
+        }
+    }
 }
 
 #[cfg(test)]

@@ -37,7 +37,6 @@
 
 mod admin;
 mod annex;
-mod blockers;
 mod device_loss;
 mod domain;
 mod eject;
@@ -49,7 +48,6 @@ mod follower;
 mod fuzz_tests;
 mod handover;
 mod heartbeat;
-mod impairments;
 mod leader;
 mod lease_log;
 mod link_monitor;
@@ -66,22 +64,17 @@ mod restore;
 mod serve;
 mod shards;
 mod shutdown;
-mod starting;
 #[cfg(test)]
 mod test_log;
 #[cfg(test)]
 mod tests;
-mod voter_changes;
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_cluster::{
-    ClusterMap, CommandResult, LeaseHistory, MapHistory, NodeEntry, PlanLimits, StartWatch,
-    Suspicion,
-};
+use bb_cluster::{ClusterMap, CommandResult, MapHistory, NodeEntry, PlanLimits};
 use bb_commitlog::Log;
 use bb_context::{Context, Shared};
 use bb_proto::cluster::FilledReplica;
@@ -91,6 +84,7 @@ use bb_runtime::sync::Notify;
 use bb_transport::Caller;
 
 use env::Env;
+use leader::Leader;
 use phases::Lifecycle;
 use process::Process;
 use raft::group::RaftGroup;
@@ -125,39 +119,13 @@ pub struct Membership {
     backfilled: RefCell<BTreeSet<FilledReplica>>,
     /// The tenures of this node that wait for the permission to commit.
     outdating: RefCell<BTreeSet<bb_cluster::Tenure>>,
-    leading: RefCell<LeaderState>,
-    limits: PlanLimits,
     /// Nodes whose corrupt logs are being reported.
     reporting: RefCell<BTreeSet<NodeId>>,
     fetching: Cell<bool>,
     env: Rc<Env>,
     process: Rc<Process>,
     group: Rc<RaftGroup>,
-}
-
-/// The leader's state for its term. Empty on other nodes.
-#[derive(Default)]
-struct LeaderState {
-    term: u64,
-    grants: u64,
-    last_grants: BTreeMap<NodeId, u64>,
-    /// Nodes that have a corrupt log and may still hold a lease.
-    corrupt: BTreeSet<NodeId>,
-    leases: BTreeMap<NodeId, LeaseHistory>,
-    suspicions: Vec<Suspicion>,
-    reports: bb_cluster::Reports,
-    /// The earliest time at which an impaired leader tries again to step down.
-    next_transfer_at: Duration,
-    going_down: BTreeSet<NodeId>,
-    backfilled: BTreeSet<FilledReplica>,
-    states: BTreeMap<NodeId, (i32, u64, Duration)>,
-    /// The configuration and time of the last handover request for each partition.
-    handover_requests: BTreeMap<PartitionId, (ConfigNumber, Duration)>,
-    ejections: eject::Ejections,
-    /// The voters of the Raft group after this term's last change, once that is durable.
-    confirmed_voters: Option<BTreeSet<bb_consensus::VoterNumber>>,
-    /// The starts of nodes that are down, by node and by the tick at which it went down.
-    starts: BTreeMap<(u32, u64), StartWatch>,
+    leader: Rc<Leader>,
 }
 
 /// The inputs of [`Membership::new`].
@@ -191,6 +159,7 @@ impl Membership {
         let env = Rc::new(Env { rt, caller, shared, lifecycle: Lifecycle::default() });
         let process = Process::new(env.clone());
         let group = RaftGroup::new(env.clone());
+        let leader = Leader::new(env.clone(), group.clone(), limits);
         Rc::new(Self {
             log,
             local,
@@ -198,13 +167,12 @@ impl Membership {
             changed: Notify::new(),
             backfilled: RefCell::default(),
             outdating: RefCell::default(),
-            leading: RefCell::default(),
-            limits,
             reporting: RefCell::default(),
             fetching: Cell::new(false),
             env,
             process,
             group,
+            leader,
         })
     }
 

@@ -3,14 +3,12 @@
 use std::rc::Rc;
 
 use bb_cluster::{Change, Command, CommandResult, DeviceIncarnation, NodeIncarnation, Started};
-use bb_mutants::Mutant;
 use bb_proto::cluster::{Propose, ProposeReply};
 use bb_proto::meta::decode;
-use bb_proto::{Code, DeviceId, Failure, Kind, NodeId};
+use bb_proto::{DeviceId, Failure, Kind, NodeId};
 use bb_runtime::boxed;
 use futures_util::future::LocalBoxFuture;
 
-use crate::raft::voter::Voter;
 use crate::{Membership, NODE_REMOVED, RETRY_DELAY, outcome};
 
 impl Membership {
@@ -21,40 +19,12 @@ impl Membership {
         }
         let own = self.group.voter().filter(|voter| voter.is_leader());
         if let Some(voter) = own {
-            self.check_lease_expired(&voter, command)?;
+            self.leader.check_lease_expired(&voter, command)?;
             return voter.propose(command.encode_command()).await;
         }
         let request = Propose { command: command.encode_command() };
         let reply: ProposeReply = decode(&self.group.call_leader(Kind::Propose, &request).await?)?;
         decode(&reply.outcome)
-    }
-
-    /// Defers a `Damaged` command for an active node, which may still be serving. The leader
-    /// proposes the command itself once the node's leases have expired. Also defers the `Started`
-    /// of a node that is being ejected or is excluded.
-    pub(super) fn check_lease_expired(
-        &self,
-        voter: &Voter,
-        command: &Command,
-    ) -> Result<(), Failure> {
-        if let Some(Change::Started(started)) = &command.change
-            && self.leading.borrow().ejections.current == Some(NodeId(started.node))
-        {
-            return Err(Failure::new(Code::Busy, "the node is being ejected"));
-        }
-        if let Some(Change::Started(started)) = &command.change {
-            Self::check_not_excluded(voter, started)?;
-        }
-        let Some(Change::Damaged(name)) = &command.change else { return Ok(()) };
-        let is_serving = voter.replicated.state().map.is_active(name.node);
-        if !is_serving || Mutant::SkipLeaseWait.is_active() {
-            return Ok(());
-        }
-        let mut leading = self.leading.borrow_mut();
-        if leading.term == voter.consensus.term() {
-            leading.corrupt.insert(NodeId(name.node));
-        }
-        Err(Failure::new(Code::Busy, "the node may still hold a lease"))
     }
 
     /// Retries a proposal until it is applied or rejected.

@@ -63,23 +63,6 @@ impl Membership {
             this.process.request_exit(why);
         });
     }
-
-    pub(super) async fn handle_report(&self, report: Report) -> Result<(), Failure> {
-        let Ok(voter) = self.group.leading_voter() else {
-            let leader = self.group.leader().filter(|_| !report.is_forwarded);
-            let leader = leader.ok_or_else(|| self.group.not_leader())?;
-            let report = Report { is_forwarded: true, ..report };
-            return self.env.call_node(leader, Kind::Report, &report).await.map(drop);
-        };
-        let may_rejoin_too_soon = !report.observations.broken_links.is_empty()
-            && !self.env.shared.map().is_active(report.node)
-            && !self.env.shared.annex().is_excluded(report.node);
-        self.record_report(report.node, report.incarnation, report.observations);
-        if may_rejoin_too_soon && let Some(proposal) = self.judge_impairments(&voter) {
-            voter.propose(proposal.encode_command()).await?;
-        }
-        Ok(())
-    }
 }
 
 impl Env {

@@ -7,13 +7,13 @@ use bb_cluster::{Audience, Command, MapUpdate, NodeEntry, NodeState, Reconfigure
 use bb_consensus::VoterNumber;
 use bb_context::authorize::visible_user;
 use bb_proto::cluster::{
-    Filled, HandOver, Heartbeat, Lease as LeaseRequest, Propose, ProposeReply, RaftMessages,
-    Suspect,
+    Filled, HandOver, Heartbeat, Lease as LeaseRequest, LeaseReply, Propose, ProposeReply,
+    RaftMessages, Suspect,
 };
 use bb_proto::meta::{Done, GetMap, GetMapReply, decode, encode};
 use bb_proto::{Code, Failure, Kind, NodeId};
 use bb_runtime::boxed;
-use bb_transport::{Incoming, Peer, Response};
+use bb_transport::{Incoming, Peer, Response, Role};
 use futures_util::future::LocalBoxFuture;
 
 use crate::Membership;
@@ -45,21 +45,21 @@ impl Membership {
                     encode(&Done {})
                 }
                 Kind::Propose => encode(&self.handle_propose(decode(body)?).await?),
-                Kind::Lease => encode(&self.grant_lease(decode::<LeaseRequest>(body)?).await?),
+                Kind::Lease => encode(&self.handle_lease(decode(body)?).await?),
                 Kind::Heartbeat => {
                     self.handle_heartbeat(decode(body)?)?;
                     encode(&Done {})
                 }
                 Kind::Suspect => {
-                    self.handle_suspect(&decode::<Suspect>(body)?)?;
+                    self.leader.handle_suspect(&decode::<Suspect>(body)?)?;
                     encode(&Done {})
                 }
                 Kind::Report => {
-                    self.handle_report(decode(body)?).await?;
+                    self.leader.handle_report(decode(body)?).await?;
                     encode(&Done {})
                 }
                 Kind::Filled => {
-                    self.handle_backfilled(decode::<Filled>(body)?.replicas)?;
+                    self.leader.handle_backfilled(decode::<Filled>(body)?.replicas)?;
                     encode(&Done {})
                 }
                 Kind::HandOver => {
@@ -155,7 +155,7 @@ impl Membership {
         let voter = self.group.leading_voter()?;
         // A command that cannot be decoded is rejected below, before it enters the log.
         if let Ok(command) = Command::decode_command(&request.command) {
-            self.check_lease_expired(&voter, &command)?;
+            self.leader.check_lease_expired(&voter, &command)?;
         }
         let executed = match voter.propose(request.command).await {
             Err(failure) if failure.kind() == Code::NotLeader => {
@@ -190,5 +190,24 @@ impl Membership {
             self.env.rt.spawn(async move { this.hand_over_one(change).await });
         }
         Ok(())
+    }
+
+    async fn handle_lease(
+        self: &Rc<Self>,
+        mut request: LeaseRequest,
+    ) -> Result<LeaseReply, Failure> {
+        let voter = self.group.leading_voter()?;
+        // Before the barrier, so that a slow Raft log does not look like a silent node.
+        let observations = std::mem::take(&mut request.observations);
+        self.leader.record_report(request.node, request.incarnation, observations);
+        if voter.consensus.read_barrier().await.is_err() {
+            return Err(self.group.not_leader());
+        }
+        // No await from here on: the checks and the grant must be atomic.
+        self.sync_from_raft(&voter);
+        let grant = self.leader.grant_lease(&voter, &request)?;
+        let update = self.map_update(request.epoch, true, Audience::Trusted);
+        let map = Some(self.with_annex(update, request.annex_epoch, Role::Server));
+        Ok(LeaseReply { map, ..grant })
     }
 }

@@ -210,8 +210,7 @@ impl Membership {
             let voter = voter.clone();
             async move { this.follow_raft(&voter).await }
         });
-        let this = self.clone();
-        self.env.rt.spawn(async move { this.lead_when_elected(voter).await });
+        self.env.rt.spawn(self.leader.clone().lead_when_elected(voter));
         Ok(())
     }
 

@@ -16,13 +16,25 @@ use std::time::Duration;
 use bb_cluster::{Change, Command, VoterChange, Voters};
 use bb_consensus::VoterNumber;
 
-use crate::Membership;
+use crate::leader::Leader;
 use crate::raft::voter::Voter;
 
 /// How long new voters may take to catch up.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
-impl Membership {
+fn voters_in_map(voter: &Voter) -> BTreeSet<VoterNumber> {
+    let state = voter.replicated.state();
+    let voters = state.map.nodes.iter().filter(|node| node.voter != 0);
+    voters.map(|node| VoterNumber(node.voter)).collect()
+}
+
+/// Whether the Raft group and the map have different voters.
+pub(super) fn is_changing_voters(voter: &Voter) -> bool {
+    let status = voter.consensus.status();
+    status.voters != voters_in_map(voter) || !status.voters_outgoing.is_empty()
+}
+
+impl Leader {
     /// Takes the next step towards the `planned` changes, or makes the Raft group match the map.
     pub(super) fn change_voters(
         self: &Rc<Self>,
@@ -75,16 +87,4 @@ impl Membership {
         let was_changing = voter.changing.replace(false);
         assert!(was_changing, "one change of voters runs at a time");
     }
-}
-
-fn voters_in_map(voter: &Voter) -> BTreeSet<VoterNumber> {
-    let state = voter.replicated.state();
-    let voters = state.map.nodes.iter().filter(|node| node.voter != 0);
-    voters.map(|node| VoterNumber(node.voter)).collect()
-}
-
-/// Whether the Raft group and the map have different voters.
-pub(super) fn is_changing_voters(voter: &Voter) -> bool {
-    let status = voter.consensus.status();
-    status.voters != voters_in_map(voter) || !status.voters_outgoing.is_empty()
 }

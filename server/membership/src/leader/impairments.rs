@@ -9,10 +9,10 @@ use bb_cluster::{
 };
 use bb_consensus::VoterNumber;
 use bb_mutants::Mutant;
-use bb_proto::observations::Observations;
-use bb_proto::{Code, Failure, NodeId};
+use bb_proto::observations::{Observations, Report};
+use bb_proto::{Code, Failure, Kind, NodeId};
 
-use crate::Membership;
+use crate::leader::Leader;
 use crate::raft::voter::Voter;
 
 /// Raft accepts no proposal during a transfer, which can take a second to fail.
@@ -22,8 +22,8 @@ const VERDICT_INTERVALS: u32 = 15;
 /// An excluded node is safe from automatic ejection for this long after a report.
 const CONTACT_GRACE: Duration = Duration::from_secs(60);
 
-impl Membership {
-    pub(super) fn record_report(
+impl Leader {
+    pub(crate) fn record_report(
         &self,
         node: u32,
         incarnation: u64,
@@ -176,5 +176,22 @@ impl Membership {
                 && (one.cleared == 0 || one.cleared >= down_since)
         });
         was_excluded && self.env.now() < reported_at.unwrap_or(elected_at) + CONTACT_GRACE
+    }
+
+    pub(crate) async fn handle_report(&self, report: Report) -> Result<(), Failure> {
+        let Ok(voter) = self.group.leading_voter() else {
+            let leader = self.group.leader().filter(|_| !report.is_forwarded);
+            let leader = leader.ok_or_else(|| self.group.not_leader())?;
+            let report = Report { is_forwarded: true, ..report };
+            return self.env.call_node(leader, Kind::Report, &report).await.map(drop);
+        };
+        let may_rejoin_too_soon = !report.observations.broken_links.is_empty()
+            && !self.env.shared.map().is_active(report.node)
+            && !self.env.shared.annex().is_excluded(report.node);
+        self.record_report(report.node, report.incarnation, report.observations);
+        if may_rejoin_too_soon && let Some(proposal) = self.judge_impairments(&voter) {
+            voter.propose(proposal.encode_command()).await?;
+        }
+        Ok(())
     }
 }

@@ -9,7 +9,7 @@ use bb_proto::{Kind, NodeId, ServiceClass};
 use bb_transport::{Address, Outgoing};
 use futures_util::future::join_all;
 
-use crate::Membership;
+use crate::leader::Leader;
 use crate::raft::voter::Voter;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -18,7 +18,11 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The shortest grace period after an advance. It covers two rounds of probes, or the node's join.
 const GRACE_SECONDS_MIN: u64 = 15;
 
-impl Membership {
+const fn outage_of(node: &NodeEntry) -> (u32, u64) {
+    (node.id, node.down_since)
+}
+
+impl Leader {
     /// Follows the starts of the nodes that are down, until the term ends.
     pub(super) async fn watch_starts(self: Rc<Self>, voter: Rc<Voter>, term: u64) {
         while self.check_term(&voter, term).is_ok() {
@@ -49,7 +53,7 @@ impl Membership {
     }
 
     /// Whether the node's start has advanced within the grace period, or only waits for its links.
-    pub(super) fn is_starting(&self, node: NodeId) -> bool {
+    pub(crate) fn is_starting(&self, node: NodeId) -> bool {
         let (map, leading) = (self.env.shared.map(), self.leading.borrow());
         let seconds = u64::try_from(map.policy().eject_after_s()).unwrap_or(0);
         let grace = Duration::from_secs(seconds.max(GRACE_SECONDS_MIN));
@@ -70,8 +74,4 @@ impl Membership {
             _ => "its server runs, and waits for its links".to_owned(),
         }
     }
-}
-
-const fn outage_of(node: &NodeEntry) -> (u32, u64) {
-    (node.id, node.down_since)
 }
