@@ -27,7 +27,7 @@ impl Membership {
         // Only servers write the event log.
         let command = Command { events: Vec::new(), ..command }
             .because(format!("requested from host {}", request.peer.host));
-        let executed = self.propose_once(&command).await?;
+        let executed = self.proposer.propose_once(&command).await?;
         if !executed.rejection.is_empty() {
             tracing::info!(action, reason = executed.rejection, "the cluster rejected the command");
         }

@@ -23,7 +23,7 @@ impl Membership {
     /// Enters the slice before the node becomes active, so that it gets no blocks of another slice.
     pub(super) async fn enter_slice_early(&self) {
         if let Some(change) = self.slice_change() {
-            self.propose(change).await;
+            self.proposer.propose(change).await;
         }
     }
 
@@ -53,7 +53,7 @@ impl Membership {
     /// Enters the domain before the node becomes active, so that no block is placed without it.
     pub(super) async fn enter_domain_early(&self) {
         if let Some(command) = self.domain_command() {
-            self.propose(command).await;
+            self.proposer.propose(command).await;
         }
     }
 

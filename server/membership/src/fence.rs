@@ -129,7 +129,10 @@ impl Membership {
             .because("the node is down, but holds its lock on the backing file system");
         let proposal = Command::annex(AnnexChange::Fence(fence)).with_events(vec![event]);
         let expiry = self.env.rt.now() + PERMISSION_LIFETIME;
-        self.propose_once(&proposal).await.is_ok_and(|executed| executed.rejection.is_empty())
+        self.proposer
+            .propose_once(&proposal)
+            .await
+            .is_ok_and(|executed| executed.rejection.is_empty())
             && self.env.rt.now() < expiry
     }
 
@@ -187,7 +190,7 @@ impl Membership {
             let event = Event::new(EventKind::Fence, process.node, "the server fenced itself")
                 .because("it has stopped using the backing file system");
             let proposal = Command::annex(AnnexChange::Retired(process)).with_events(vec![event]);
-            this.propose(proposal).await;
+            this.proposer.propose(proposal).await;
         });
     }
 
@@ -220,7 +223,7 @@ impl Membership {
                 if rounds_led >= FIRST_ROUND
                     && let Some(update) =
                         self.leader.blockers_update(rounds_led % ROUNDS_PER_COUNT == 0)
-                    && let Err(failure) = self.propose_once(&update).await
+                    && let Err(failure) = self.proposer.propose_once(&update).await
                 {
                     tracing::debug!(%failure, "failed to publish the blocking nodes; will retry");
                 }

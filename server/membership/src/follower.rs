@@ -13,6 +13,7 @@ use bb_transport::Address;
 use futures_util::future::select;
 
 use crate::lease_log::LeaseLog;
+use crate::report::report_loop;
 use crate::shards::{Grant, ViewChange};
 use crate::{Membership, NODE_REMOVED, RETRY_DELAY};
 
@@ -24,7 +25,7 @@ const PEER_MAP_INTERVAL: Duration = Duration::from_secs(1);
 impl Membership {
     pub(super) async fn run(self: Rc<Self>) {
         self.env.rt.spawn(self.clone().monitor_links());
-        self.env.rt.spawn(self.clone().report_loop());
+        self.env.rt.spawn(report_loop(self.env.clone(), self.group.clone()));
         let announced =
             select(pin!(self.wait_for_removal()), pin!(self.announce())).await.factor_first().0;
         if let Err(why) = announced {
@@ -45,7 +46,7 @@ impl Membership {
         self.enter_slice();
         self.enter_domain();
         let this = self.clone();
-        self.env.rt.spawn(async move { this.send_events().await });
+        self.env.rt.spawn(async move { this.proposer.send_events().await });
         self.process.join();
         let tasks: [std::pin::Pin<Box<dyn Future<Output = ()>>>; 3] = [
             Box::pin(self.clone().renew_lease_loop()),

@@ -42,7 +42,7 @@ impl Membership {
     async fn reconfigure(&self, change: NewReplicas) -> bool {
         let partition = change.partition;
         let executed =
-            self.propose(Change::Reconfigure(Reconfigure { changes: vec![change] })).await;
+            self.proposer.propose(Change::Reconfigure(Reconfigure { changes: vec![change] })).await;
         executed.rejection.is_empty() && !executed.not_changed.contains(&partition)
     }
 }

@@ -87,6 +87,7 @@ use env::Env;
 use leader::Leader;
 use phases::Lifecycle;
 use process::Process;
+use propose::Proposer;
 use raft::group::RaftGroup;
 
 pub use admin::describe_proposal;
@@ -126,6 +127,7 @@ pub struct Membership {
     process: Rc<Process>,
     group: Rc<RaftGroup>,
     leader: Rc<Leader>,
+    proposer: Rc<Proposer>,
 }
 
 /// The inputs of [`Membership::new`].
@@ -160,6 +162,7 @@ impl Membership {
         let process = Process::new(env.clone());
         let group = RaftGroup::new(env.clone());
         let leader = Leader::new(env.clone(), group.clone(), limits);
+        let proposer = Proposer::new(env.clone(), group.clone(), leader.clone());
         Rc::new(Self {
             log,
             local,
@@ -173,6 +176,7 @@ impl Membership {
             process,
             group,
             leader,
+            proposer,
         })
     }
 

@@ -37,7 +37,7 @@ impl Membership {
     pub(super) async fn enable_formats(self: &Rc<Self>) {
         let missing = || missing_format(&self.env.shared.map(), &self.env.shared.annex());
         while let Some(command) = missing() {
-            self.propose(command.clone()).await;
+            self.proposer.propose(command.clone()).await;
             self.fetch_map(None).await;
             if missing() == Some(command) {
                 self.env.rt.sleep(RETRY_DELAY).await;

@@ -26,7 +26,7 @@ impl Membership {
         loop {
             let tenures: Vec<Tenure> =
                 self.outdating.borrow().iter().take(TENURES_PER_COMMAND).copied().collect();
-            self.propose(Command::annex(AnnexChange::Outdate(Outdate { tenures }))).await;
+            self.proposer.propose(Command::annex(AnnexChange::Outdate(Outdate { tenures }))).await;
             self.fetch_map(None).await;
             let map = self.env.shared.map();
             let annex = self.env.shared.annex();

@@ -10,43 +10,11 @@ use futures_util::future::join;
 
 use crate::Membership;
 use crate::env::Env;
+use crate::raft::group::RaftGroup;
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Membership {
-    pub(super) async fn report_loop(self: Rc<Self>) {
-        while self.env.lifecycle.is_running() {
-            self.env.rt.sleep(REPORT_INTERVAL).await;
-            if !self.env.shared.lease.is_valid(self.env.shared.map().epoch)
-                || self.env.has_broken_links()
-            {
-                let this = self.clone();
-                self.env.rt.spawn(async move { this.send_report().await });
-            }
-        }
-    }
-
-    /// Errors are ignored, because the next report follows soon.
-    async fn send_report(&self) {
-        let report = &self.env.own_report();
-        let send = |to: Option<NodeId>| async move {
-            self.env.call_node(to?, Kind::Report, report).await.ok()
-        };
-        join(send(self.group.leader()), send(self.env.random_peer())).await;
-    }
-
-    /// Lets the leader exclude this node before it rejoins over a link that has just failed.
-    pub(super) async fn report_before_joining(&self) -> Result<(), Failure> {
-        // A node that has moved has new links. Its peers may have moved too, so that its probes fail
-        // and it cannot call the leader, even if that is itself.
-        let known_address = self.env.shared.address_of(self.env.shared.node);
-        let has_moved = known_address.is_some_and(|known| known != self.env.shared.address);
-        if has_moved || !self.env.has_broken_links() {
-            return Ok(());
-        }
-        self.group.call_leader(Kind::Report, &self.env.own_report()).await.map(drop)
-    }
-
     /// Makes this process exit because it was marked down. Its successor will not know which links
     /// were broken, so the leader is told first.
     pub(super) fn exit_as_marked_down(self: &Rc<Self>) {
@@ -59,7 +27,7 @@ impl Membership {
         drop(self.process.end_lease());
         let this = self.clone();
         self.env.rt.spawn(async move {
-            this.send_report().await;
+            send_report(&this.env, &this.group).await;
             this.process.request_exit(why);
         });
     }
@@ -78,4 +46,34 @@ impl Env {
     pub(crate) fn has_broken_links(&self) -> bool {
         !self.observations().broken_links.is_empty()
     }
+}
+
+pub(super) async fn report_loop(env: Rc<Env>, group: Rc<RaftGroup>) {
+    while env.lifecycle.is_running() {
+        env.rt.sleep(REPORT_INTERVAL).await;
+        if !env.shared.lease.is_valid(env.shared.map().epoch) || env.has_broken_links() {
+            let (own_env, group) = (env.clone(), group.clone());
+            env.rt.spawn(async move { send_report(&own_env, &group).await });
+        }
+    }
+}
+
+/// Errors are ignored, because the next report follows soon.
+pub(super) async fn send_report(env: &Env, group: &RaftGroup) {
+    let report = &env.own_report();
+    let send =
+        |to: Option<NodeId>| async move { env.call_node(to?, Kind::Report, report).await.ok() };
+    join(send(group.leader()), send(env.random_peer())).await;
+}
+
+/// Lets the leader exclude this node before it rejoins over a link that has just failed.
+pub(super) async fn report_before_joining(env: &Env, group: &RaftGroup) -> Result<(), Failure> {
+    // A node that has moved has new links. Its peers may have moved too, so that its probes fail
+    // and it cannot call the leader, even if that is itself.
+    let known_address = env.shared.address_of(env.shared.node);
+    let has_moved = known_address.is_some_and(|known| known != env.shared.address);
+    if has_moved || !env.has_broken_links() {
+        return Ok(());
+    }
+    group.call_leader(Kind::Report, &env.own_report()).await.map(drop)
 }

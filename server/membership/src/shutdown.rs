@@ -116,7 +116,8 @@ impl Membership {
             if changes.is_empty() {
                 continue;
             }
-            let executed = self.propose(Change::Reconfigure(Reconfigure { changes })).await;
+            let executed =
+                self.proposer.propose(Change::Reconfigure(Reconfigure { changes })).await;
             tracing::debug!(kept = executed.not_changed.len(), "handed over partitions");
             self.fetch_map(None).await;
         }
@@ -164,7 +165,7 @@ impl Membership {
             self.env.shared.lease.has_ended(),
             "a process ends its lease before it proposes Down"
         );
-        let executed = self.propose(Change::Down(name)).await;
+        let executed = self.proposer.propose(Change::Down(name)).await;
         if !executed.rejection.is_empty() {
             tracing::info!(
                 why = executed.rejection,

@@ -204,7 +204,7 @@ impl Membership {
             caught_up,
         });
         self.group.set_voter(voter.clone());
-        self.env.rt.spawn(self.clone().record_elections(voter.clone()));
+        self.env.rt.spawn(self.proposer.clone().record_elections(voter.clone()));
         let this = self.clone();
         self.env.rt.spawn({
             let voter = voter.clone();
