@@ -31,7 +31,7 @@ impl Membership {
         if !executed.rejection.is_empty() {
             tracing::info!(action, reason = executed.rejection, "the cluster rejected the command");
         }
-        self.fetch_map(None).await;
+        self.follower.fetch_map(None).await;
         Ok(ProposeReply { epoch: self.env.shared.map().epoch, outcome: encode(&executed) })
     }
 }

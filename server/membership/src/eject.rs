@@ -89,7 +89,7 @@ impl Membership {
         let voter = self.group.leading_voter()?;
         let reply = self.leader.eject_on_request(voter.clone(), request).await?;
         if reply.ejected {
-            self.sync_from_raft(&voter);
+            self.follower.sync_from_raft(&voter);
         }
         Ok(reply)
     }

@@ -1,170 +1,87 @@
-//! The tasks of every node: joining the cluster, renewing the lease and fetching new maps.
+//! Fetches, installs and passes on the cluster map and its annex. A node installs an annex before
+//! the map that it came with.
 
-use std::pin::pin;
+mod voting;
+
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_cluster::{ClusterMap, MapDelta};
-use bb_context::lease::{DenialTimer, exit_after};
-use bb_proto::cluster::{Filled, Lease as LeaseRequest, LeaseReply};
+use bb_cluster::{
+    Annex, Audience, ClusterMap, MapDelta, MapHistory, MapUpdate, NodeEntry, NodeState,
+};
+use bb_commitlog::Log;
+use bb_context::authorize::visible_user;
 use bb_proto::meta::{GetMap, GetMapReply, decode};
-use bb_proto::{Code, Failure, Kind, NodeId, Tick};
-use bb_transport::Address;
-use futures_util::future::select;
+use bb_proto::{Failure, Kind, NodeId};
+use bb_transport::{Address, Peer, Role};
+use prost::Message;
 
-use crate::lease_log::LeaseLog;
-use crate::report::report_loop;
-use crate::shards::{Grant, ViewChange};
-use crate::{Membership, NODE_REMOVED, RETRY_DELAY};
+use crate::NODE_REMOVED;
+use crate::env::Env;
+use crate::leader::Leader;
+use crate::local::LocalStore;
+use crate::process::Process;
+use crate::propose::Proposer;
+use crate::raft::group::RaftGroup;
+use crate::report::send_report;
+use crate::shards::ViewChange;
 
-/// Interval between reports of completed backfills.
-const BACKFILL_REPORT_INTERVAL: Duration = Duration::from_millis(200);
-/// How often a process that cannot join or renew its lease asks a peer for the map.
-const PEER_MAP_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a request for the map waits for the server's user database.
+const GROUP_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
-impl Membership {
-    pub(super) async fn run(self: Rc<Self>) {
-        self.env.rt.spawn(self.clone().monitor_links());
-        self.env.rt.spawn(report_loop(self.env.clone(), self.group.clone()));
-        let announced =
-            select(pin!(self.wait_for_removal()), pin!(self.announce())).await.factor_first().0;
-        if let Err(why) = announced {
-            return self.process.exit_permanently(why);
-        }
-        loop {
-            if self.is_removed_in_map() {
-                return self.process.exit_permanently(NODE_REMOVED.to_owned());
-            }
-            let map = self.env.shared.map();
-            let mine = map.node(self.env.shared.node);
-            if mine.is_some_and(|node| node.incarnation == self.env.shared.incarnation.0) {
-                break;
-            }
-            self.env.rt.sleep(RETRY_DELAY).await;
-            self.fetch_map(None).await;
-        }
-        self.enter_slice();
-        self.enter_domain();
+/// The only part that changes this node's map and annex. It acts on each new map.
+pub(crate) struct MapFollower {
+    env: Rc<Env>,
+    log: Rc<Log>,
+    local: Rc<LocalStore>,
+    process: Rc<Process>,
+    group: Rc<RaftGroup>,
+    leader: Rc<Leader>,
+    proposer: Rc<Proposer>,
+    /// Computes deltas up to this node's current map.
+    history: RefCell<MapHistory>,
+    /// A task of [`Self::refresh_map`] is running.
+    fetching: Cell<bool>,
+}
+
+impl MapFollower {
+    pub(crate) fn new(
+        env: Rc<Env>,
+        log: Rc<Log>,
+        local: Rc<LocalStore>,
+        process: Rc<Process>,
+        group: Rc<RaftGroup>,
+        leader: Rc<Leader>,
+        proposer: Rc<Proposer>,
+    ) -> Rc<Self> {
+        let history = RefCell::new(MapHistory::new(&env.shared.map()));
+        let fetching = Cell::new(false);
+        Rc::new(Self { env, log, local, process, group, leader, proposer, history, fetching })
+    }
+
+    /// Requests a newer map, from `from` or from the leader.
+    pub(crate) fn refresh_map(self: &Rc<Self>, from: Option<NodeId>) {
         let this = self.clone();
-        self.env.rt.spawn(async move { this.proposer.send_events().await });
-        self.process.join();
-        let tasks: [std::pin::Pin<Box<dyn Future<Output = ()>>>; 3] = [
-            Box::pin(self.clone().renew_lease_loop()),
-            Box::pin(self.clone().heartbeat_loop()),
-            Box::pin(self.clone().report_backfills_loop()),
-        ];
-        for task in tasks {
-            self.env.rt.spawn(task);
+        if !self.fetching.replace(true) {
+            self.env.rt.spawn(async move {
+                this.fetch_map(from).await;
+                let was_fetching = this.fetching.replace(false);
+                assert!(was_fetching, "one task refreshes the map");
+            });
         }
-    }
-
-    fn is_removed_in_map(&self) -> bool {
-        self.env
-            .shared
-            .map()
-            .node(self.env.shared.node)
-            .is_some_and(|me| me.has_left() || me.damaged)
-    }
-
-    /// Fails once the map shows that this node may not rejoin. After a long absence, the node's own
-    /// map may list neither the leader nor any current voter, so it asks any peer.
-    async fn wait_for_removal(self: &Rc<Self>) -> Result<(), String> {
-        while !self.is_removed_in_map() {
-            self.env.rt.sleep(PEER_MAP_INTERVAL).await;
-            self.refresh_map_from_peer();
-        }
-        Err(NODE_REMOVED.to_owned())
     }
 
     /// Starts to fetch the map from a random other node.
-    fn refresh_map_from_peer(self: &Rc<Self>) {
+    pub(crate) fn refresh_map_from_peer(self: &Rc<Self>) {
         if let Some(peer) = self.env.random_peer() {
             let this = self.clone();
             self.env.rt.spawn(async move { this.fetch_map(Some(peer)).await });
         }
     }
 
-    pub(super) async fn renew_lease_loop(self: Rc<Self>) {
-        let mut granted = (None, 0);
-        let mut denials = DenialTimer::default();
-        let mut ask_peer_at = self.env.rt.now();
-        let mut log = LeaseLog::default();
-        let has_lease = || self.env.shared.lease.is_valid(self.env.shared.map().epoch);
-        while self.env.lifecycle.is_running() {
-            let map = self.env.shared.map();
-            let interval = Duration::from_millis(u64::from(map.lease_ms / 6).max(1));
-            let requested_at = self.env.rt.now();
-            let leader = self.group.leader();
-            let request = LeaseRequest {
-                node: self.env.shared.node.0,
-                incarnation: self.env.shared.incarnation.0,
-                epoch: map.epoch,
-                granted: if granted.0 == leader { granted.1 } else { 0 },
-                observations: self.env.observations(),
-                annex_epoch: Some(self.env.shared.annex().epoch),
-            };
-            let result = self.group.call_leader(Kind::Lease, &request).await;
-            if let Err(failure) = &result {
-                log.renewal_failed(leader, failure);
-            }
-            if !has_lease() && !self.env.shared.lease.has_ended() {
-                log.expired(self.env.rt.now());
-            }
-            match result {
-                Ok(body) => match decode::<LeaseReply>(&body) {
-                    Ok(reply) => {
-                        granted = (leader, reply.grant);
-                        denials = DenialTimer::default();
-                        self.accept_lease(requested_at, &reply);
-                        if has_lease() {
-                            log.renewed(self.env.rt.now());
-                        }
-                        self.env.rt.sleep(interval).await;
-                    }
-                    Err(failure) => {
-                        tracing::warn!(%failure, "cannot decode a lease reply; will retry");
-                        self.env.rt.sleep(RETRY_DELAY.min(interval)).await;
-                    }
-                },
-                Err(failure) => {
-                    tracing::debug!(%failure, "lease request failed; will retry");
-                    // The leader is reachable but denies this process a lease.
-                    if failure.kind() == Code::Denied
-                        && denials.record(self.env.rt.now()) >= exit_after(&map)
-                    {
-                        let why = "the leader has denied this node a lease for too long";
-                        return self.process.request_exit(why.to_owned());
-                    }
-                    self.env.rt.sleep(RETRY_DELAY.min(interval)).await;
-                    if self.env.rt.now() >= ask_peer_at {
-                        ask_peer_at = self.env.rt.now() + PEER_MAP_INTERVAL;
-                        self.refresh_map_from_peer();
-                    }
-                    // The leader may have marked this node down. The map would show that.
-                    self.fetch_map(None).await;
-                }
-            }
-        }
-    }
-
-    fn accept_lease(self: &Rc<Self>, requested_at: bb_runtime::Instant, reply: &LeaseReply) {
-        assert!(self.env.lifecycle.has_joined(), "only a process that has joined gets a lease");
-        let held = self.env.shared.lease.was_held();
-        let length = Duration::from_millis(reply.lease_ms.into());
-        self.env.shared.lease.granted(requested_at, length, reply.epoch);
-        self.env.shared.set_tick(Tick(reply.tick));
-        if let Some(update) = &reply.map {
-            self.apply_map_update(update);
-        }
-        self.env.shared.lease.is_valid(self.env.shared.map().epoch);
-        // With the first lease, the map is recent enough to delete the replicas that it lacks.
-        let moves_replicas = !held && self.env.shared.lease.was_held();
-        let grant = Some(Grant { requested_at, length, epoch: reply.epoch });
-        self.process.publish(ViewChange { map: false, grant, moves_replicas });
-    }
-
     /// Fetches the latest map from `from`, or from the leader.
-    pub(super) async fn fetch_map(self: &Rc<Self>, from: Option<NodeId>) {
+    pub(crate) async fn fetch_map(self: &Rc<Self>, from: Option<NodeId>) {
         let request = self.map_request();
         let result = match from {
             Some(node) => self.env.call_node(node, Kind::GetMap, &request).await,
@@ -174,7 +91,7 @@ impl Membership {
     }
 
     /// Fetches the latest map from a peer whose address the current map lacks.
-    pub(super) async fn fetch_map_at(self: &Rc<Self>, address: &Address) {
+    pub(crate) async fn fetch_map_at(self: &Rc<Self>, address: &Address) {
         let result = self.env.call_address(address, Kind::GetMap, &self.map_request()).await;
         self.accept_map_reply(result);
     }
@@ -194,7 +111,7 @@ impl Membership {
         }
     }
 
-    fn apply_map_update(self: &Rc<Self>, reply: &GetMapReply) {
+    pub(crate) fn apply_map_update(self: &Rc<Self>, reply: &GetMapReply) {
         self.accept_annex(reply);
         let map = if reply.delta.is_empty() {
             if reply.map.is_empty() {
@@ -213,24 +130,141 @@ impl Membership {
         }
     }
 
-    async fn report_backfills_loop(self: Rc<Self>) {
-        loop {
-            let changed = self.changed.notified();
-            let map = self.env.shared.map();
-            self.backfilled.borrow_mut().retain(|replica| {
-                map.partitions.get(replica.partition as usize).is_some_and(|entry| {
-                    entry.config == replica.config && entry.filling.contains(&replica.node)
-                })
-            });
-            let replicas: Vec<_> = self.backfilled.borrow().iter().copied().collect();
-            if replicas.is_empty() {
-                changed.await;
-                continue;
-            }
-            if let Err(failure) = self.group.call_leader(Kind::Filled, &Filled { replicas }).await {
-                tracing::debug!(%failure, "failed to report completed backfills; will retry");
-            }
-            self.env.rt.sleep(BACKFILL_REPORT_INTERVAL).await;
+    /// Installs the annex of a reply, if it has one.
+    fn accept_annex(&self, reply: &GetMapReply) {
+        match Annex::decode_annex(&reply.annex) {
+            Ok(annex) => self.install_annex(&annex),
+            Err(error) => tracing::debug!(%error, "ignoring the annex of a cluster map"),
         }
+    }
+
+    /// Installs `annex` on all shards, if it is newer than the current one.
+    fn install_annex(&self, annex: &Annex) {
+        if annex.epoch > self.env.shared.annex().epoch {
+            self.env.shared.set_annex(annex.clone());
+            self.local.persist_annex(annex);
+            self.process.publish(ViewChange { map: true, ..ViewChange::default() });
+            self.process.notice_maintenance();
+        }
+    }
+
+    /// Installs `map` if it is newer than the current one, and acts on it.
+    fn install_map(self: &Rc<Self>, map: ClusterMap) {
+        let before = self.env.shared.map();
+        if map.epoch <= before.epoch {
+            return;
+        }
+        self.history.borrow_mut().changed(&before, &map);
+        let entry = map.node(self.env.shared.node).cloned();
+        self.env.caller.set_rails(&map.rails());
+        self.env.shared.set_map(map);
+        self.local.persist_map(&self.env.shared.map());
+        self.update_voter();
+        let moves_replicas = self.env.lifecycle.has_joined() && self.stays_member(entry);
+        self.process.publish(ViewChange { map: true, moves_replicas, ..ViewChange::default() });
+    }
+
+    /// Returns true if this process is active in the new map, and otherwise makes it exit.
+    fn stays_member(self: &Rc<Self>, entry: Option<NodeEntry>) -> bool {
+        if self.group.leading_voter().is_ok() {
+            self.env.broadcast_epoch();
+        }
+        match entry {
+            Some(node) if node.damaged || node.has_left() => {
+                self.process.exit_permanently(NODE_REMOVED.to_owned());
+            }
+            Some(node) if node.is_active() && node.incarnation == self.env.shared.incarnation.0 => {
+                return true;
+            }
+            _ => self.exit_as_marked_down(),
+        }
+        false
+    }
+
+    /// Makes this process exit because it was marked down. Its successor will not know which links
+    /// were broken, so the leader is told first.
+    fn exit_as_marked_down(self: &Rc<Self>) {
+        let why = "the cluster has marked this node down".to_owned();
+        if !self.env.has_broken_links()
+            || self.env.shared.annex().is_excluded(self.env.shared.node.0)
+        {
+            return self.process.request_exit(why);
+        }
+        drop(self.process.end_lease());
+        let this = self.clone();
+        self.env.rt.spawn(async move {
+            send_report(&this.env, &this.group).await;
+            this.process.request_exit(why);
+        });
+    }
+
+    pub(crate) async fn get_map(self: &Rc<Self>, request: GetMap, peer: &Peer) -> GetMapReply {
+        if let Some(voter) = &self.group.voter() {
+            self.sync_from_raft(voter);
+        }
+        let audience = self.audience(peer).await;
+        let chunk_log2 = self.env.shared.chunk.encode();
+        // A node that has never started has a map without its annex. Other servers need both.
+        let own = self.env.shared.map().node(self.env.shared.node).map(NodeEntry::state);
+        if request.annex_epoch.is_some() && own == Some(NodeState::Joining) {
+            return GetMapReply { chunk_log2, ..GetMapReply::default() };
+        }
+        let mut reply =
+            GetMapReply { chunk_log2, ..self.map_update(request.epoch, request.deltas, audience) };
+        if request.epoch < self.env.shared.map().epoch {
+            reply.domains = self.local.domains().by_node;
+        }
+        self.with_annex(reply, request.annex_epoch, peer.role)
+    }
+
+    /// A failover must not depend on the user database. If that fails, an administrator therefore
+    /// gets the map of an ordinary user.
+    async fn audience(&self, peer: &Peer) -> Audience {
+        if self.env.shared.map().auto_prestage.is_empty() {
+            return Audience::Trusted;
+        }
+        match self.env.rt.timeout(GROUP_LOOKUP_TIMEOUT, visible_user(&self.env.shared, peer)).await
+        {
+            Ok(Ok(None)) => Audience::Trusted,
+            _ => Audience::User,
+        }
+    }
+
+    /// Returns the update from `epoch` to the current map.
+    pub(crate) fn map_update(&self, epoch: u64, deltas: bool, audience: Audience) -> GetMapReply {
+        let map = self.env.shared.map();
+        if !deltas {
+            let map =
+                if epoch >= map.epoch { Vec::new() } else { audience.view(&map).encode_map() };
+            return GetMapReply { map, ..GetMapReply::default() };
+        }
+        match self.history.borrow_mut().update(&map, epoch, audience) {
+            MapUpdate::Current => GetMapReply::default(),
+            MapUpdate::Delta(delta) => GetMapReply { delta, ..GetMapReply::default() },
+            MapUpdate::Whole(map) => GetMapReply { map, ..GetMapReply::default() },
+        }
+    }
+
+    /// Adds the annex to a reply, if the caller wants it and has an older one.
+    pub(crate) fn with_annex(
+        &self,
+        reply: GetMapReply,
+        known: Option<u64>,
+        role: Role,
+    ) -> GetMapReply {
+        let Some(known) = known else { return reply };
+        let mut annex = self.env.shared.annex();
+        // A node that has just started has only its stored map, which needs the stored annex.
+        if annex.epoch == 0 {
+            annex = Rc::new(self.local.annex());
+        }
+        if known >= annex.epoch {
+            return reply;
+        }
+        let annex = match role {
+            Role::Server => annex.encode_to_vec(),
+            Role::Client => annex.for_clients().encode_to_vec(),
+        };
+        GetMapReply { annex, ..reply }
     }
 }

@@ -14,7 +14,7 @@ impl Membership {
         if self.env.local_health().mount_failing_s > 0
             && !self.env.shared.annex().is_impaired(self.env.shared.node.0)
         {
-            self.fetch_map(None).await;
+            self.follower.fetch_map(None).await;
         }
         if !self.process.drain(&change).await {
             return;
@@ -22,7 +22,7 @@ impl Membership {
         let (partition, config) = (PartitionId(change.partition), change.entry.config);
         let executed = self.reconfigure(change.clone()).await;
         if executed {
-            return self.fetch_map(None).await;
+            return self.follower.fetch_map(None).await;
         }
         // The command may still be applied later. Supersede it with one that keeps the role here.
         loop {
@@ -32,7 +32,7 @@ impl Membership {
                 return;
             }
             if self.reconfigure(NewReplicas { entry, ..change.clone() }).await {
-                self.fetch_map(None).await;
+                self.follower.fetch_map(None).await;
             }
             self.env.rt.sleep(super::RETRY_DELAY).await;
         }

@@ -48,6 +48,7 @@ mod follower;
 mod fuzz_tests;
 mod handover;
 mod heartbeat;
+mod join;
 mod leader;
 mod lease_log;
 mod link_monitor;
@@ -69,12 +70,12 @@ mod test_log;
 #[cfg(test)]
 mod tests;
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_cluster::{ClusterMap, CommandResult, MapHistory, NodeEntry, PlanLimits};
+use bb_cluster::{CommandResult, PlanLimits};
 use bb_commitlog::Log;
 use bb_context::{Context, Shared};
 use bb_proto::cluster::FilledReplica;
@@ -84,6 +85,7 @@ use bb_runtime::sync::Notify;
 use bb_transport::Caller;
 
 use env::Env;
+use follower::MapFollower;
 use leader::Leader;
 use phases::Lifecycle;
 use process::Process;
@@ -113,8 +115,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 pub struct Membership {
     log: Rc<Log>,
     local: Rc<LocalStore>,
-    /// Computes deltas up to this node's current map.
-    history: RefCell<MapHistory>,
     changed: Notify,
     /// Completed backfills to report to the leader.
     backfilled: RefCell<BTreeSet<FilledReplica>>,
@@ -122,12 +122,12 @@ pub struct Membership {
     outdating: RefCell<BTreeSet<bb_cluster::Tenure>>,
     /// Nodes whose corrupt logs are being reported.
     reporting: RefCell<BTreeSet<NodeId>>,
-    fetching: Cell<bool>,
     env: Rc<Env>,
     process: Rc<Process>,
     group: Rc<RaftGroup>,
     leader: Rc<Leader>,
     proposer: Rc<Proposer>,
+    follower: Rc<MapFollower>,
 }
 
 /// The inputs of [`Membership::new`].
@@ -145,7 +145,7 @@ impl Membership {
     pub fn new(ctx: &Context, init: MembershipInit) -> Result<Rc<Self>, VoterError> {
         let Context { rt, log, caller, shared, .. } = ctx.clone();
         let membership = Self::without_voter(rt, log, caller, shared, init.local, init.limits);
-        membership.start_voter(init.raft_log)?;
+        membership.follower.start_voter(init.raft_log)?;
         Ok(membership)
     }
 
@@ -157,26 +157,33 @@ impl Membership {
         local: Rc<LocalStore>,
         limits: PlanLimits,
     ) -> Rc<Self> {
-        let map = shared.map();
         let env = Rc::new(Env { rt, caller, shared, lifecycle: Lifecycle::default() });
         let process = Process::new(env.clone());
         let group = RaftGroup::new(env.clone());
         let leader = Leader::new(env.clone(), group.clone(), limits);
         let proposer = Proposer::new(env.clone(), group.clone(), leader.clone());
+        let follower = MapFollower::new(
+            env.clone(),
+            log.clone(),
+            local.clone(),
+            process.clone(),
+            group.clone(),
+            leader.clone(),
+            proposer.clone(),
+        );
         Rc::new(Self {
             log,
             local,
-            history: RefCell::new(MapHistory::new(&map)),
             changed: Notify::new(),
             backfilled: RefCell::default(),
             outdating: RefCell::default(),
             reporting: RefCell::default(),
-            fetching: Cell::new(false),
             env,
             process,
             group,
             leader,
             proposer,
+            follower,
         })
     }
 
@@ -250,39 +257,6 @@ impl Membership {
     pub const fn local(&self) -> &Rc<LocalStore> {
         &self.local
     }
-
-    /// Installs `map` if it is newer than the current one, and acts on it.
-    fn install_map(self: &Rc<Self>, map: ClusterMap) {
-        let before = self.env.shared.map();
-        if map.epoch <= before.epoch {
-            return;
-        }
-        self.history.borrow_mut().changed(&before, &map);
-        let entry = map.node(self.env.shared.node).cloned();
-        self.env.caller.set_rails(&map.rails());
-        self.env.shared.set_map(map);
-        self.local.persist_map(&self.env.shared.map());
-        self.update_voter();
-        let moves_replicas = self.env.lifecycle.has_joined() && self.stays_member(entry);
-        self.process.publish(ViewChange { map: true, moves_replicas, ..ViewChange::default() });
-    }
-
-    /// Returns true if this process is active in the new map, and otherwise makes it exit.
-    fn stays_member(self: &Rc<Self>, entry: Option<NodeEntry>) -> bool {
-        if self.group.leading_voter().is_ok() {
-            self.env.broadcast_epoch();
-        }
-        match entry {
-            Some(node) if node.damaged || node.has_left() => {
-                self.process.exit_permanently(NODE_REMOVED.to_owned());
-            }
-            Some(node) if node.is_active() && node.incarnation == self.env.shared.incarnation.0 => {
-                return true;
-            }
-            _ => self.exit_as_marked_down(),
-        }
-        false
-    }
 }
 
 // The shards forward the calls of `bb_partition::MembershipHooks` to these methods.
@@ -293,7 +267,7 @@ impl Membership {
         if self.reporting.borrow_mut().insert(node) {
             let (this, why) = (self.clone(), why.to_owned());
             self.env.rt.spawn(async move {
-                this.report_corruption(node, &why).await;
+                this.follower.report_corruption(node, &why).await;
                 let was_reporting = this.reporting.borrow_mut().remove(&node);
                 assert!(was_reporting, "one task reports each corrupt log");
             });
@@ -309,14 +283,8 @@ impl Membership {
     }
 
     /// Requests a newer map, from `from` or from the leader.
-    pub fn refresh_map(self: &Rc<Self>, from: Option<NodeId>) {
-        let this = self.clone();
-        if !self.fetching.replace(true) {
-            self.env.rt.spawn(async move {
-                this.fetch_map(from).await;
-                this.fetching.set(false);
-            });
-        }
+    pub fn refresh_map(&self, from: Option<NodeId>) {
+        self.follower.refresh_map(from);
     }
 }
 

@@ -50,6 +50,6 @@ impl Membership {
         if let Some(voter) = self.group.voter().filter(|_| entry.voter != 0) {
             voter.moved.record(&map, VoterNumber(entry.voter), &record.address);
         }
-        self.fetch_map_at(&Address::from(record.address.as_str())).await;
+        self.follower.fetch_map_at(&Address::from(record.address.as_str())).await;
     }
 }

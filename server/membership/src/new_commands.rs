@@ -38,7 +38,7 @@ impl Membership {
         let missing = || missing_format(&self.env.shared.map(), &self.env.shared.annex());
         while let Some(command) = missing() {
             self.proposer.propose(command.clone()).await;
-            self.fetch_map(None).await;
+            self.follower.fetch_map(None).await;
             if missing() == Some(command) {
                 self.env.rt.sleep(RETRY_DELAY).await;
             }

@@ -27,7 +27,7 @@ impl Membership {
             let tenures: Vec<Tenure> =
                 self.outdating.borrow().iter().take(TENURES_PER_COMMAND).copied().collect();
             self.proposer.propose(Command::annex(AnnexChange::Outdate(Outdate { tenures }))).await;
-            self.fetch_map(None).await;
+            self.follower.fetch_map(None).await;
             let map = self.env.shared.map();
             let annex = self.env.shared.annex();
             let mut pending = self.outdating.borrow_mut();

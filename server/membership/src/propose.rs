@@ -3,9 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_cluster::{
-    Change, Command, CommandResult, DeviceIncarnation, Event, EventKind, NodeIncarnation, Started,
-};
+use bb_cluster::{Change, Command, CommandResult, DeviceIncarnation, Event, EventKind};
 use bb_context::event_queue::unix_ms;
 use bb_proto::cluster::{Propose, ProposeReply};
 use bb_proto::meta::decode;
@@ -18,7 +16,7 @@ use crate::leader::Leader;
 use crate::raft::group::RaftGroup;
 use crate::raft::voter::Voter;
 use crate::report::report_before_joining;
-use crate::{Membership, NODE_REMOVED, RETRY_DELAY, outcome};
+use crate::{Membership, RETRY_DELAY, outcome};
 
 /// How often a node looks for events that its shards have queued.
 const SEND_INTERVAL: Duration = Duration::from_millis(500);
@@ -110,31 +108,6 @@ impl Proposer {
 }
 
 impl Membership {
-    /// Announces this incarnation with `Started`. Fails if the node may never rejoin with this log.
-    pub(super) async fn announce(self: &Rc<Self>) -> Result<(), String> {
-        self.enable_formats().await;
-        self.enter_slice_early().await;
-        self.enter_domain_early().await;
-        let started = Started {
-            node: self.env.shared.node.0,
-            log: self.log.identity().log.0.to_vec(),
-            incarnation: self.env.shared.incarnation.0,
-            address: self.env.shared.address.0.to_string(),
-            rails: self.env.shared.rails.clone(),
-        };
-        let executed = self.proposer.propose(Change::Started(started)).await;
-        tracing::debug!(outcome = outcome(&executed), "announced this incarnation");
-        self.fetch_map(None).await;
-        let map = self.env.shared.map();
-        let entry = map.node(self.env.shared.node);
-        match entry {
-            Some(node) if node.incarnation == self.env.shared.incarnation.0 => Ok(()),
-            Some(node) if node.damaged || node.has_left() => Err(NODE_REMOVED.to_owned()),
-            _ if executed.rejection.is_empty() => Ok(()),
-            _ => Err(executed.rejection),
-        }
-    }
-
     /// Retries a proposal until it is applied or rejected, and then tries to fetch the new map.
     pub async fn change_map(self: &Rc<Self>, change: impl Into<Command>) -> CommandResult {
         self.propose_command_and_fetch(change.into()).await
@@ -156,7 +129,7 @@ impl Membership {
     #[inline(never)]
     pub fn update_map(self: &Rc<Self>) -> LocalBoxFuture<'_, ()> {
         boxed(|| async move {
-            self.fetch_map(None).await;
+            self.follower.fetch_map(None).await;
         })
     }
 
@@ -168,39 +141,12 @@ impl Membership {
             let name = DeviceIncarnation { device: device.0, incarnation };
             let executed = self.proposer.propose(Change::DeviceFailed(name)).await;
             tracing::warn!(%device, outcome = outcome(&executed), "marked the device as failed in the cluster map");
-            self.fetch_map(None).await;
+            self.follower.fetch_map(None).await;
         })
     }
 
     /// Retries a proposal until it is applied or rejected, and fetches the resulting map.
     pub async fn propose_and_fetch(self: &Rc<Self>, change: Change) -> CommandResult {
         self.change_map(change).await
-    }
-
-    /// Reports a node's log as corrupt. Retries if the node restarts meanwhile, because the new
-    /// incarnation has the same log.
-    pub(super) async fn report_corruption(self: &Rc<Self>, node: NodeId, why: &str) {
-        loop {
-            let known = self.env.shared.map().node(node).cloned();
-            let Some(entry) = known.filter(|node| !node.damaged && !node.has_left()) else {
-                return;
-            };
-            let name = NodeIncarnation { node: node.0, incarnation: entry.incarnation };
-            match self.proposer.propose_once(&Command::new(Change::Damaged(name))).await {
-                Ok(executed) => {
-                    let outcome = outcome(&executed);
-                    tracing::warn!(node = node.0, why, outcome, "reported a corrupt commit log");
-                    self.fetch_map(None).await;
-                    let now = self.env.shared.map().node(node).map(|node| node.incarnation);
-                    if executed.rejection.is_empty() || now == Some(entry.incarnation) {
-                        return;
-                    }
-                }
-                Err(failure) => {
-                    tracing::debug!(%failure, "failed to report a corrupt commit log; will retry");
-                }
-            }
-            self.env.rt.sleep(RETRY_DELAY).await;
-        }
     }
 }

@@ -8,30 +8,10 @@ use bb_proto::observations::Report;
 use bb_proto::{Failure, Kind, NodeId};
 use futures_util::future::join;
 
-use crate::Membership;
 use crate::env::Env;
 use crate::raft::group::RaftGroup;
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
-
-impl Membership {
-    /// Makes this process exit because it was marked down. Its successor will not know which links
-    /// were broken, so the leader is told first.
-    pub(super) fn exit_as_marked_down(self: &Rc<Self>) {
-        let why = "the cluster has marked this node down".to_owned();
-        if !self.env.has_broken_links()
-            || self.env.shared.annex().is_excluded(self.env.shared.node.0)
-        {
-            return self.process.request_exit(why);
-        }
-        drop(self.process.end_lease());
-        let this = self.clone();
-        self.env.rt.spawn(async move {
-            send_report(&this.env, &this.group).await;
-            this.process.request_exit(why);
-        });
-    }
-}
 
 impl Env {
     pub(crate) fn own_report(&self) -> Report {

@@ -1,27 +1,20 @@
 //! Handlers for membership requests from other nodes, and for map requests from clients.
 
 use std::rc::Rc;
-use std::time::Duration;
 
-use bb_cluster::{Audience, Command, MapUpdate, NodeEntry, NodeState, Reconfigure};
+use bb_cluster::{Audience, Command, NodeEntry, Reconfigure};
 use bb_consensus::VoterNumber;
-use bb_context::authorize::visible_user;
 use bb_proto::cluster::{
     Filled, HandOver, Heartbeat, Lease as LeaseRequest, LeaseReply, Propose, ProposeReply,
     RaftMessages, Suspect,
 };
-use bb_proto::meta::{Done, GetMap, GetMapReply, decode, encode};
+use bb_proto::meta::{Done, decode, encode};
 use bb_proto::{Code, Failure, Kind, NodeId};
 use bb_runtime::boxed;
-use bb_transport::{Incoming, Peer, Response, Role};
+use bb_transport::{Incoming, Response, Role};
 use futures_util::future::LocalBoxFuture;
 
 use crate::Membership;
-use crate::raft::voter::Voter;
-use crate::shards::ViewChange;
-
-/// How long a request for the map waits for the server's user database.
-const GROUP_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Membership {
     /// Handles a membership request.
@@ -36,7 +29,7 @@ impl Membership {
         boxed(|| async move {
             let body = request.body.as_slice();
             let reply = match request.header.kind {
-                Kind::GetMap => encode(&self.get_map(decode(body)?, &request.peer).await),
+                Kind::GetMap => encode(&self.follower.get_map(decode(body)?, &request.peer).await),
                 Kind::Events => encode(&self.events_for(decode(body)?, &request.peer).await?),
                 Kind::AdminPropose => encode(&self.handle_admin_propose(&request).await?),
                 Kind::Eject => encode(&self.handle_eject(&request).await?),
@@ -72,69 +65,6 @@ impl Membership {
         })
     }
 
-    /// A failover must not depend on the user database. If that fails, an administrator therefore
-    /// gets the map of an ordinary user.
-    async fn audience(&self, peer: &Peer) -> Audience {
-        if self.env.shared.map().auto_prestage.is_empty() {
-            return Audience::Trusted;
-        }
-        match self.env.rt.timeout(GROUP_LOOKUP_TIMEOUT, visible_user(&self.env.shared, peer)).await
-        {
-            Ok(Ok(None)) => Audience::Trusted,
-            _ => Audience::User,
-        }
-    }
-
-    async fn get_map(self: &Rc<Self>, request: GetMap, peer: &Peer) -> GetMapReply {
-        if let Some(voter) = &self.group.voter() {
-            self.sync_from_raft(voter);
-        }
-        let audience = self.audience(peer).await;
-        let chunk_log2 = self.env.shared.chunk.encode();
-        // A node that has never started has a map without its annex. Other servers need both.
-        let own = self.env.shared.map().node(self.env.shared.node).map(NodeEntry::state);
-        if request.annex_epoch.is_some() && own == Some(NodeState::Joining) {
-            return GetMapReply { chunk_log2, ..GetMapReply::default() };
-        }
-        let mut reply =
-            GetMapReply { chunk_log2, ..self.map_update(request.epoch, request.deltas, audience) };
-        if request.epoch < self.env.shared.map().epoch {
-            reply.domains = self.local.domains().by_node;
-        }
-        self.with_annex(reply, request.annex_epoch, peer.role)
-    }
-
-    /// Installs the map and tick from this voter's applied state.
-    pub(super) fn sync_from_raft(self: &Rc<Self>, voter: &Voter) {
-        let tick = self.env.shared.tick();
-        let newer = {
-            let state = voter.replicated.state();
-            self.env.shared.set_tick(state.tick);
-            self.install_annex(&state.annex);
-            (state.map.epoch > self.env.shared.map().epoch).then(|| state.map.clone())
-        };
-        if let Some(map) = newer {
-            self.install_map(map);
-        } else if self.env.shared.tick() != tick {
-            self.process.publish(ViewChange::default());
-        }
-    }
-
-    /// Returns the update from `epoch` to the current map.
-    pub(super) fn map_update(&self, epoch: u64, deltas: bool, audience: Audience) -> GetMapReply {
-        let map = self.env.shared.map();
-        if !deltas {
-            let map =
-                if epoch >= map.epoch { Vec::new() } else { audience.view(&map).encode_map() };
-            return GetMapReply { map, ..GetMapReply::default() };
-        }
-        match self.history.borrow_mut().update(&map, epoch, audience) {
-            MapUpdate::Current => GetMapReply::default(),
-            MapUpdate::Delta(delta) => GetMapReply { delta, ..GetMapReply::default() },
-            MapUpdate::Whole(map) => GetMapReply { map, ..GetMapReply::default() },
-        }
-    }
-
     fn handle_raft(&self, messages: &RaftMessages) -> Result<(), Failure> {
         if self.env.shared.map().is_former_voter(messages.from) {
             return Err(Failure::new(Code::Denied, "the sender is no longer a voter"));
@@ -163,7 +93,7 @@ impl Membership {
             }
             other => other?,
         };
-        self.sync_from_raft(&voter);
+        self.follower.sync_from_raft(&voter);
         Ok(ProposeReply { epoch: self.env.shared.map().epoch, outcome: encode(&executed) })
     }
 
@@ -172,7 +102,7 @@ impl Membership {
             return Err(Failure::new(Code::Denied, "the sender was ejected"));
         }
         if request.epoch > self.env.shared.map().epoch {
-            self.refresh_map(Some(NodeId(request.from)));
+            self.follower.refresh_map(Some(NodeId(request.from)));
         }
         let me = (self.env.shared.node.0, self.env.shared.incarnation.0);
         if (request.node, request.incarnation) == me {
@@ -204,10 +134,10 @@ impl Membership {
             return Err(self.group.not_leader());
         }
         // No await from here on: the checks and the grant must be atomic.
-        self.sync_from_raft(&voter);
+        self.follower.sync_from_raft(&voter);
         let grant = self.leader.grant_lease(&voter, &request)?;
-        let update = self.map_update(request.epoch, true, Audience::Trusted);
-        let map = Some(self.with_annex(update, request.annex_epoch, Role::Server));
+        let update = self.follower.map_update(request.epoch, true, Audience::Trusted);
+        let map = Some(self.follower.with_annex(update, request.annex_epoch, Role::Server));
         Ok(LeaseReply { map, ..grant })
     }
 }

@@ -94,7 +94,7 @@ impl Membership {
         handovers.close();
         while handovers.is_any_pending(&self.env.shared.map(), self.env.shared.node) {
             self.env.rt.sleep(ARRIVAL_POLL_INTERVAL).await;
-            self.fetch_map(None).await;
+            self.follower.fetch_map(None).await;
         }
     }
 
@@ -119,7 +119,7 @@ impl Membership {
             let executed =
                 self.proposer.propose(Change::Reconfigure(Reconfigure { changes })).await;
             tracing::debug!(kept = executed.not_changed.len(), "handed over partitions");
-            self.fetch_map(None).await;
+            self.follower.fetch_map(None).await;
         }
     }
 
