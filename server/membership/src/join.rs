@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bb_cluster::{Change, Started};
 use bb_context::lease::{DenialTimer, exit_after};
-use bb_proto::cluster::{Filled, Lease as LeaseRequest, LeaseReply};
+use bb_proto::cluster::{Lease as LeaseRequest, LeaseReply};
 use bb_proto::meta::decode;
 use bb_proto::{Code, Kind, Tick};
 use futures_util::future::select;
@@ -16,8 +16,6 @@ use crate::report::report_loop;
 use crate::shards::{Grant, ViewChange};
 use crate::{Membership, NODE_REMOVED, RETRY_DELAY, outcome};
 
-/// Interval between reports of completed backfills.
-const BACKFILL_REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// How often a process that cannot join or renew its lease asks a peer for the map.
 const PEER_MAP_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -50,7 +48,7 @@ impl Membership {
         let tasks: [std::pin::Pin<Box<dyn Future<Output = ()>>>; 3] = [
             Box::pin(self.clone().renew_lease_loop()),
             Box::pin(self.clone().heartbeat_loop()),
-            Box::pin(self.clone().report_backfills_loop()),
+            Box::pin(self.backfills.clone().report_backfills_loop()),
         ];
         for task in tasks {
             self.env.rt.spawn(task);
@@ -152,27 +150,6 @@ impl Membership {
         let moves_replicas = !held && self.env.shared.lease.was_held();
         let grant = Some(Grant { requested_at, length, epoch: reply.epoch });
         self.process.publish(ViewChange { map: false, grant, moves_replicas });
-    }
-
-    async fn report_backfills_loop(self: Rc<Self>) {
-        loop {
-            let changed = self.changed.notified();
-            let map = self.env.shared.map();
-            self.backfilled.borrow_mut().retain(|replica| {
-                map.partitions.get(replica.partition as usize).is_some_and(|entry| {
-                    entry.config == replica.config && entry.filling.contains(&replica.node)
-                })
-            });
-            let replicas: Vec<_> = self.backfilled.borrow().iter().copied().collect();
-            if replicas.is_empty() {
-                changed.await;
-                continue;
-            }
-            if let Err(failure) = self.group.call_leader(Kind::Filled, &Filled { replicas }).await {
-                tracing::debug!(%failure, "failed to report completed backfills; will retry");
-            }
-            self.env.rt.sleep(BACKFILL_REPORT_INTERVAL).await;
-        }
     }
 
     /// Announces this incarnation with `Started`. Fails if the node may never rejoin with this log.

@@ -37,6 +37,7 @@
 
 mod admin;
 mod annex;
+mod backfills;
 mod device_loss;
 mod domain;
 mod eject;
@@ -75,18 +76,19 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_cluster::{CommandResult, PlanLimits};
+use bb_cluster::{CommandResult, PlanLimits, Tenure};
 use bb_commitlog::Log;
 use bb_context::{Context, Shared};
 use bb_proto::cluster::FilledReplica;
 use bb_proto::{ConfigNumber, NodeId, PartitionId};
 use bb_runtime::Rt;
-use bb_runtime::sync::Notify;
 use bb_transport::Caller;
 
+use backfills::Backfills;
 use env::Env;
 use follower::MapFollower;
 use leader::Leader;
+use outdate::Outdates;
 use phases::Lifecycle;
 use process::Process;
 use propose::Proposer;
@@ -115,11 +117,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 pub struct Membership {
     log: Rc<Log>,
     local: Rc<LocalStore>,
-    changed: Notify,
-    /// Completed backfills to report to the leader.
-    backfilled: RefCell<BTreeSet<FilledReplica>>,
-    /// The tenures of this node that wait for the permission to commit.
-    outdating: RefCell<BTreeSet<bb_cluster::Tenure>>,
     /// Nodes whose corrupt logs are being reported.
     reporting: RefCell<BTreeSet<NodeId>>,
     env: Rc<Env>,
@@ -128,6 +125,8 @@ pub struct Membership {
     leader: Rc<Leader>,
     proposer: Rc<Proposer>,
     follower: Rc<MapFollower>,
+    backfills: Rc<Backfills>,
+    outdates: Rc<Outdates>,
 }
 
 /// The inputs of [`Membership::new`].
@@ -171,12 +170,11 @@ impl Membership {
             leader.clone(),
             proposer.clone(),
         );
+        let backfills = Backfills::new(env.clone(), group.clone());
+        let outdates = Outdates::new(env.clone(), proposer.clone(), follower.clone());
         Rc::new(Self {
             log,
             local,
-            changed: Notify::new(),
-            backfilled: RefCell::default(),
-            outdating: RefCell::default(),
             reporting: RefCell::default(),
             env,
             process,
@@ -184,6 +182,8 @@ impl Membership {
             leader,
             proposer,
             follower,
+            backfills,
+            outdates,
         })
     }
 
@@ -277,9 +277,12 @@ impl Membership {
     /// Requests the promotion of a backfill target that has caught up.
     pub fn backfilled(&self, partition: PartitionId, config: ConfigNumber, node: NodeId) {
         let replica = FilledReplica { partition: partition.0, config: config.0, node: node.0 };
-        if self.backfilled.borrow_mut().insert(replica) {
-            self.changed.notify_all();
-        }
+        self.backfills.add(replica);
+    }
+
+    /// Has the cluster outdate the former replicas of a partition that this node serves.
+    pub fn outdate_former_replicas(&self, tenure: Tenure) {
+        self.outdates.request(tenure);
     }
 
     /// Requests a newer map, from `from` or from the leader.

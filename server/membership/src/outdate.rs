@@ -1,19 +1,35 @@
 //! Obtains the permission to commit in partitions that have former replicas. See invariant 29
 //! (former replicas).
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use bb_cluster::{AnnexChange, Command, Outdate, Tenure};
 
-use crate::Membership;
+use crate::env::Env;
+use crate::follower::MapFollower;
+use crate::propose::Proposer;
 
 /// Keeps a command far below the maximum size of a log entry.
 const TENURES_PER_COMMAND: usize = 1024;
 
-impl Membership {
-    /// Has the cluster outdate the former replicas of a partition that this node serves. The requests
-    /// that arrive during one command share the next.
-    pub fn outdate_former_replicas(self: &Rc<Self>, tenure: Tenure) {
+/// The requests to outdate former replicas. One task runs while there is any.
+pub(crate) struct Outdates {
+    env: Rc<Env>,
+    proposer: Rc<Proposer>,
+    follower: Rc<MapFollower>,
+    /// The tenures of this node that wait for the permission to commit.
+    outdating: RefCell<BTreeSet<Tenure>>,
+}
+
+impl Outdates {
+    pub(crate) fn new(env: Rc<Env>, proposer: Rc<Proposer>, follower: Rc<MapFollower>) -> Rc<Self> {
+        Rc::new(Self { env, proposer, follower, outdating: RefCell::default() })
+    }
+
+    /// The requests that arrive during one command share the next.
+    pub(crate) fn request(self: &Rc<Self>, tenure: Tenure) {
         let mut pending = self.outdating.borrow_mut();
         if pending.is_empty() {
             self.env.rt.spawn(self.clone().propose_outdates());
