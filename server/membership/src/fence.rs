@@ -12,6 +12,9 @@ use bb_runtime::{Instant, boxed};
 use futures_util::future::LocalBoxFuture;
 
 use crate::Membership;
+use crate::env::Env;
+use crate::leader::Leader;
+use crate::propose::Proposer;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A permission to run the command expires after this time, in case the leader itself stalls.
@@ -58,6 +61,11 @@ impl Membership {
         command: Option<FenceCommand>,
     ) -> LocalBoxFuture<'static, ()> {
         boxed(|| async move {
+            let fencer = Rc::new(Fencer {
+                env: self.env.clone(),
+                leader: self.leader.clone(),
+                proposer: self.proposer.clone(),
+            });
             let (command, mut targets) = (command.map(Rc::new), BTreeMap::<_, Target>::new());
             while !self.env.lifecycle.is_stopped() {
                 self.env.rt.sleep(POLL_INTERVAL).await;
@@ -71,12 +79,12 @@ impl Membership {
                 targets.retain(|process, _| down.contains(process));
                 for process in down {
                     let target = targets.entry(process).or_default();
-                    if let Some(held_for) = self.watch_lock(&*bfs, process, target).await
+                    if let Some(held_for) = fencer.watch_lock(&*bfs, process, target).await
                         && let Some(command) =
                             command.as_ref().filter(|command| held_for >= command.delay)
-                        && self.may_fence(process, command, target).await
+                        && fencer.may_fence(process, command, target).await
                     {
-                        self.env.rt.spawn(self.clone().fence(
+                        self.env.rt.spawn(fencer.clone().fence(
                             bfs.clone(),
                             command.clone(),
                             process,
@@ -87,6 +95,67 @@ impl Membership {
         })
     }
 
+    /// Ends this process's use of the backing file system for good. Once its last change has ended,
+    /// it is recorded as fenced, although it remains a member.
+    pub fn retire(self: &Rc<Self>, bfs: Rc<dyn Bfs>) {
+        bfs.retire();
+        let this = self.clone();
+        self.env.rt.spawn(async move {
+            bb_bfs::fencing::quiesce(&this.env.rt, &*bfs).await;
+            let process = NodeIncarnation::from(this.env.shared.process());
+            let event = Event::new(EventKind::Fence, process.node, "the server fenced itself")
+                .because("it has stopped using the backing file system");
+            let proposal = Command::annex(AnnexChange::Retired(process)).with_events(vec![event]);
+            this.proposer.propose(proposal).await;
+        });
+    }
+
+    /// Restarts this process if the cluster has marked it down, but cannot reach it to say so.
+    #[inline(never)]
+    pub fn exit_on_down_notice(self: Rc<Self>, bfs: Rc<dyn Bfs>) -> LocalBoxFuture<'static, ()> {
+        boxed(|| async move {
+            let shared = &self.env.shared;
+            let has_lease = || shared.lease.is_valid(shared.map().epoch);
+            bb_bfs::fencing::down_notice(&self.env.rt, &*bfs, shared.process(), has_lease).await;
+            if self.env.lifecycle.is_running() {
+                self.process.request_exit(
+                    "the cluster has marked this node down, and cannot reach it".into(),
+                );
+            }
+        })
+    }
+
+    /// Reports this node's waits for fencing until it stops. The leader also publishes all waits.
+    #[inline(never)]
+    pub fn report_blockers(self: Rc<Self>) -> LocalBoxFuture<'static, ()> {
+        boxed(|| async move {
+            let (process, mut rounds_led) = (&self.env.shared.process_wide, 0);
+            while !self.env.lifecycle.is_stopped() {
+                self.env.rt.sleep(ROUND_INTERVAL).await;
+                let mut waits = process.fencing.waits.status(self.env.rt.now());
+                waits.truncate(REPORTED_MAX);
+                process.observations.update(|own| own.fencing_waits = waits);
+                rounds_led = if self.group.leading_voter().is_ok() { rounds_led + 1 } else { 0 };
+                if rounds_led >= FIRST_ROUND
+                    && let Some(update) =
+                        self.leader.blockers_update(rounds_led % ROUNDS_PER_COUNT == 0)
+                    && let Err(failure) = self.proposer.propose_once(&update).await
+                {
+                    tracing::debug!(%failure, "failed to publish the blocking nodes; will retry");
+                }
+            }
+        })
+    }
+}
+
+/// Watches the locks of the processes that are down, and runs the fence command.
+struct Fencer {
+    env: Rc<Env>,
+    leader: Rc<Leader>,
+    proposer: Rc<Proposer>,
+}
+
+impl Fencer {
     /// If the process holds its lock, leaves a down notice and returns how long that has been so.
     async fn watch_lock(
         &self,
@@ -177,57 +246,5 @@ impl Membership {
         tracing::warn!(node = process.node.0, why, "{text}");
         let event = Event::new(EventKind::Fence, process.node.0, text).because(why);
         self.env.shared.record_event(&self.env.rt, event);
-    }
-
-    /// Ends this process's use of the backing file system for good. Once its last change has ended,
-    /// it is recorded as fenced, although it remains a member.
-    pub fn retire(self: &Rc<Self>, bfs: Rc<dyn Bfs>) {
-        bfs.retire();
-        let this = self.clone();
-        self.env.rt.spawn(async move {
-            bb_bfs::fencing::quiesce(&this.env.rt, &*bfs).await;
-            let process = NodeIncarnation::from(this.env.shared.process());
-            let event = Event::new(EventKind::Fence, process.node, "the server fenced itself")
-                .because("it has stopped using the backing file system");
-            let proposal = Command::annex(AnnexChange::Retired(process)).with_events(vec![event]);
-            this.proposer.propose(proposal).await;
-        });
-    }
-
-    /// Restarts this process if the cluster has marked it down, but cannot reach it to say so.
-    #[inline(never)]
-    pub fn exit_on_down_notice(self: Rc<Self>, bfs: Rc<dyn Bfs>) -> LocalBoxFuture<'static, ()> {
-        boxed(|| async move {
-            let shared = &self.env.shared;
-            let has_lease = || shared.lease.is_valid(shared.map().epoch);
-            bb_bfs::fencing::down_notice(&self.env.rt, &*bfs, shared.process(), has_lease).await;
-            if self.env.lifecycle.is_running() {
-                self.process.request_exit(
-                    "the cluster has marked this node down, and cannot reach it".into(),
-                );
-            }
-        })
-    }
-
-    /// Reports this node's waits for fencing until it stops. The leader also publishes all waits.
-    #[inline(never)]
-    pub fn report_blockers(self: Rc<Self>) -> LocalBoxFuture<'static, ()> {
-        boxed(|| async move {
-            let (process, mut rounds_led) = (&self.env.shared.process_wide, 0);
-            while !self.env.lifecycle.is_stopped() {
-                self.env.rt.sleep(ROUND_INTERVAL).await;
-                let mut waits = process.fencing.waits.status(self.env.rt.now());
-                waits.truncate(REPORTED_MAX);
-                process.observations.update(|own| own.fencing_waits = waits);
-                rounds_led = if self.group.leading_voter().is_ok() { rounds_led + 1 } else { 0 };
-                if rounds_led >= FIRST_ROUND
-                    && let Some(update) =
-                        self.leader.blockers_update(rounds_led % ROUNDS_PER_COUNT == 0)
-                    && let Err(failure) = self.proposer.propose_once(&update).await
-                {
-                    tracing::debug!(%failure, "failed to publish the blocking nodes; will retry");
-                }
-            }
-        })
     }
 }

@@ -4,12 +4,42 @@
 use std::rc::Rc;
 
 use bb_cluster::{Change, NewReplicas, Reconfigure};
-use bb_proto::PartitionId;
+use bb_proto::cluster::HandOver;
+use bb_proto::meta::decode;
+use bb_proto::{Failure, PartitionId};
 
 use crate::Membership;
+use crate::env::Env;
+use crate::follower::MapFollower;
+use crate::process::Process;
+use crate::propose::Proposer;
 
 impl Membership {
-    pub(super) async fn hand_over_one(self: &Rc<Self>, change: NewReplicas) {
+    pub(super) fn handle_handover(self: &Rc<Self>, request: &HandOver) -> Result<(), Failure> {
+        let wanted: Reconfigure = decode(&request.reconfigure)?;
+        for change in wanted.changes {
+            let handover = Handover {
+                env: self.env.clone(),
+                process: self.process.clone(),
+                proposer: self.proposer.clone(),
+                follower: self.follower.clone(),
+            };
+            self.env.rt.spawn(async move { handover.run(change).await });
+        }
+        Ok(())
+    }
+}
+
+/// The handover of one partition.
+struct Handover {
+    env: Rc<Env>,
+    process: Rc<Process>,
+    proposer: Rc<Proposer>,
+    follower: Rc<MapFollower>,
+}
+
+impl Handover {
+    async fn run(&self, change: NewReplicas) {
         // The request may have overtaken the impairment that is its reason.
         if self.env.local_health().mount_failing_s > 0
             && !self.env.shared.annex().is_impaired(self.env.shared.node.0)

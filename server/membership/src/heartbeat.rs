@@ -10,14 +10,23 @@ use bb_proto::cluster::Suspect;
 use bb_proto::{Kind, NodeId};
 use bb_runtime::Instant;
 
-use crate::Membership;
+use crate::env::Env;
+use crate::raft::group::RaftGroup;
 
-/// When each monitored process last replied, or when monitoring began.
-type LastReplies = Rc<RefCell<BTreeMap<(NodeId, u64), Instant>>>;
+/// Monitors the peers that the map assigns to this node.
+pub(crate) struct Heartbeats {
+    env: Rc<Env>,
+    group: Rc<RaftGroup>,
+    /// When each monitored process last replied, or when monitoring began.
+    last_replies: RefCell<BTreeMap<(NodeId, u64), Instant>>,
+}
 
-impl Membership {
-    pub(super) async fn heartbeat_loop(self: Rc<Self>) {
-        let last_replies = LastReplies::default();
+impl Heartbeats {
+    pub(crate) fn new(env: Rc<Env>, group: Rc<RaftGroup>) -> Rc<Self> {
+        Rc::new(Self { env, group, last_replies: RefCell::default() })
+    }
+
+    pub(crate) async fn run(self: Rc<Self>) {
         let (mut epoch, mut monitored) = (None, Vec::new());
         while self.env.lifecycle.is_running() {
             let map = self.env.shared.map();
@@ -31,11 +40,11 @@ impl Membership {
                 .copied()
                 .filter_map(|node| Some((node, map.node(node)?.incarnation)))
                 .collect();
-            last_replies.borrow_mut().retain(|process, _| processes.contains(process));
+            self.last_replies.borrow_mut().retain(|process, _| processes.contains(process));
             for process in processes {
-                let last_reply = *last_replies.borrow_mut().entry(process).or_insert(now);
-                let (this, last_replies) = (self.clone(), last_replies.clone());
-                self.env.rt.spawn(async move { this.send_heartbeat(process, &last_replies).await });
+                let last_reply = *self.last_replies.borrow_mut().entry(process).or_insert(now);
+                let this = self.clone();
+                self.env.rt.spawn(async move { this.send_heartbeat(process).await });
                 if now.since(last_reply) >= Duration::from_millis(map.suspect_ms.into()) {
                     let this = self.clone();
                     self.env.rt.spawn(async move { this.suspect(process).await });
@@ -44,12 +53,12 @@ impl Membership {
         }
     }
 
-    async fn send_heartbeat(&self, process: (NodeId, u64), last_replies: &LastReplies) {
+    async fn send_heartbeat(&self, process: (NodeId, u64)) {
         let (node, incarnation) = process;
         let request = self.env.heartbeat(node.0, incarnation);
         // A rejection means that the incarnation in the map no longer exists, so it does not count.
         if self.env.call_node(node, Kind::Heartbeat, &request).await.is_ok()
-            && let Some(last_reply) = last_replies.borrow_mut().get_mut(&process)
+            && let Some(last_reply) = self.last_replies.borrow_mut().get_mut(&process)
         {
             *last_reply = self.env.rt.now();
         }

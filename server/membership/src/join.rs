@@ -11,7 +11,9 @@ use bb_proto::meta::decode;
 use bb_proto::{Code, Kind, Tick};
 use futures_util::future::select;
 
+use crate::heartbeat::Heartbeats;
 use crate::lease_log::LeaseLog;
+use crate::link_monitor::LinkMonitor;
 use crate::report::report_loop;
 use crate::shards::{Grant, ViewChange};
 use crate::{Membership, NODE_REMOVED, RETRY_DELAY, outcome};
@@ -21,7 +23,7 @@ const PEER_MAP_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Membership {
     pub(super) async fn run(self: Rc<Self>) {
-        self.env.rt.spawn(self.clone().monitor_links());
+        self.env.rt.spawn(LinkMonitor::new(self.env.clone()).run());
         self.env.rt.spawn(report_loop(self.env.clone(), self.group.clone()));
         let announced =
             select(pin!(self.wait_for_removal()), pin!(self.announce())).await.factor_first().0;
@@ -47,7 +49,7 @@ impl Membership {
         self.process.join();
         let tasks: [std::pin::Pin<Box<dyn Future<Output = ()>>>; 3] = [
             Box::pin(self.clone().renew_lease_loop()),
-            Box::pin(self.clone().heartbeat_loop()),
+            Box::pin(Heartbeats::new(self.env.clone(), self.group.clone()).run()),
             Box::pin(self.backfills.clone().report_backfills_loop()),
         ];
         for task in tasks {

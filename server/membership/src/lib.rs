@@ -1,34 +1,35 @@
 //! Cluster membership: a node votes on the cluster map, follows it, holds a lease and monitors its
 //! peers.
 //!
-//! | module | responsibility |
+//! [`Membership`] joins the cluster, renews the lease and dispatches requests. Its parts own the
+//! state, and each uses only parts above it in this table.
+//!
+//! | type | module | owns |
+//! |---|---|---|
+//! | `Env` | `env`, `phases` | the runtime, the caller, the node's view and its phase |
+//! | `Process` | `process`, `shards` | the link to the shards; the join and the exit |
+//! | `RaftGroup` | `raft` | this node's voter, and the last known leader |
+//! | `Leader` | `leader` | the state of a term: grants, suspicions, reports, ejections |
+//! | `Proposer` | `propose` | nothing; it sends commands and events to the leader |
+//! | `MapFollower` | `follower` | the map's history; it installs maps and starts voters |
+//! | `Backfills`, `Outdates` | `backfills`, `outdate` | the partitions' pending requests |
+//! | `Heartbeats` | `heartbeat` | the last replies of the monitored peers |
+//! | `LinkMonitor` | `link_monitor` | the probes of the links on which requests get no reply |
+//!
+//! | other module | responsibility |
 //! |---|---|
 //! | `local` | the node's own persistent state |
-//! | `phases` | the phases of this process, from its join to its exit |
-//! | `raft` | a voter: Raft storage, state machine and network |
-//! | `follower` | joining, lease renewal and map updates |
-//! | `moved_peers` | finding peers at new addresses without a Raft leader |
+//! | `join`, `lease_log` | joining, renewing the lease, and logging its loss |
 //! | `new_commands` | enabling the stored formats before the join |
-//! | `annex` | distributing the annex of the map |
 //! | `domain` | the node's slice and failure domain, and the domain's maintenance |
-//! | `events` | recording and reading cluster events |
-//! | `propose` | sending commands to the leader |
-//! | `leader` | the tick, lease grants, failure detection and planning |
-//! | `voter_changes` | replacing voters without a risk to the majority |
-//! | `eject` | ejecting nodes, on request and after the grace period |
-//! | `fence`, `blockers` | fencing the processes that are down; publishing those that block work |
-//! | `starting` | following the starts of nodes that are down |
-//! | `handover` | moving the primary role to a backup |
-//! | `outdate` | letting a primary commit without its former replicas |
-//! | `shutdown` | handing over all roles before a clean exit |
-//! | `heartbeat` | monitoring peers |
-//! | `link_monitor` | probing the links on which requests get no reply |
+//! | `moved_peers` | finding peers at new addresses without a Raft leader |
 //! | `report` | reporting to the leader without a lease |
-//! | `impairments` | the leader's actions against partly broken nodes |
-//! | `lease_log` | logging the loss of the lease |
+//! | `serve`, `admin`, `annex`, `events`, `eject` | requests of peers, administrators and shards |
+//! | `device_loss` | judging the loss of a stopped device |
+//! | `fence` | fencing the processes that are down |
+//! | `handover` | moving the primary role to a backup |
+//! | `shutdown` | handing over all roles before a clean exit |
 //! | `restore` | restoring a lost Raft majority |
-//! | `serve` | request handlers |
-//! | `shards` | the interface to the shards of this node |
 //!
 //! `docs/internals/replication.md` is the specification.
 //!

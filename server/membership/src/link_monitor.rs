@@ -13,7 +13,6 @@ use bb_proto::observations::{BROKEN_LINKS_MAX, BrokenLink, LinkFault};
 use bb_runtime::boxed;
 use futures_util::future::LocalBoxFuture;
 
-use crate::Membership;
 use crate::env::Env;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
@@ -128,9 +127,27 @@ impl ProbedLinks {
     }
 }
 
-impl Membership {
-    pub(super) async fn monitor_links(self: Rc<Self>) {
-        let links = Rc::new(ProbedLinks::default());
+impl Env {
+    /// Probes a few more peers, which shows whether a fault is at this node's end.
+    pub(crate) fn survey_own_links(&self) {
+        for peer in monitors_of(&self.shared.map(), self.shared.node) {
+            self.shared.process_wide.observations.request_probe(peer);
+        }
+    }
+}
+
+/// Runs one probing task for each doubtful link.
+pub(crate) struct LinkMonitor {
+    env: Rc<Env>,
+    links: ProbedLinks,
+}
+
+impl LinkMonitor {
+    pub(crate) fn new(env: Rc<Env>) -> Rc<Self> {
+        Rc::new(Self { env, links: ProbedLinks::default() })
+    }
+
+    pub(crate) async fn run(self: Rc<Self>) {
         let mut lag = Lag::default();
         let (observations, began) = (&self.env.shared.process_wide.observations, self.env.rt.now());
         while self.env.lifecycle.is_running() {
@@ -138,12 +155,12 @@ impl Membership {
             self.env.rt.sleep_until(due).await;
             observations.update(|own| {
                 own.pauses += u64::from(lag.record(self.env.rt.now().since(due)));
-                own.broken_links = links.broken();
+                own.broken_links = self.links.broken();
             });
             for peer in self.peers_to_probe(self.env.rt.now().since(began)) {
-                let mut by_peer = links.by_peer.borrow_mut();
+                let mut by_peer = self.links.by_peer.borrow_mut();
                 let link = by_peer.entry(peer).or_insert_with(|| {
-                    self.env.rt.spawn(self.clone().probe_link(peer, links.clone()));
+                    self.env.rt.spawn(self.clone().probe_link(peer));
                     ProbedLink::default()
                 });
                 link.probes_left = link.probes_left.max(PROBES_MIN);
@@ -175,7 +192,7 @@ impl Membership {
         peer != self.env.shared.node && (map.is_active(peer.0) || is_candidate)
     }
 
-    async fn probe_link(self: Rc<Self>, peer: NodeId, links: Rc<ProbedLinks>) {
+    async fn probe_link(self: Rc<Self>, peer: NodeId) {
         let address = self.env.shared.address_of(peer);
         if let Some(probe) = address.as_ref().and_then(|to| self.env.caller.link_probe(to)) {
             while self.env.lifecycle.is_running()
@@ -193,23 +210,14 @@ impl Membership {
                 if fault.is_some() && self.env.shared.map().is_active(peer.0) {
                     self.env.survey_own_links();
                 }
-                if !links.record(peer, fault) {
+                if !self.links.record(peer, fault) {
                     break;
                 }
                 self.env.rt.sleep_until(began + interval).await;
             }
         }
-        let link = links.by_peer.borrow_mut().remove(&peer);
+        let link = self.links.by_peer.borrow_mut().remove(&peer);
         assert!(link.is_some(), "one task probes each link");
-    }
-}
-
-impl Env {
-    /// Probes a few more peers, which shows whether a fault is at this node's end.
-    pub(crate) fn survey_own_links(&self) {
-        for peer in monitors_of(&self.shared.map(), self.shared.node) {
-            self.shared.process_wide.observations.request_probe(peer);
-        }
     }
 }
 

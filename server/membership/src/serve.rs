@@ -2,11 +2,11 @@
 
 use std::rc::Rc;
 
-use bb_cluster::{Audience, Command, NodeEntry, Reconfigure};
+use bb_cluster::{Audience, Command, NodeEntry};
 use bb_consensus::VoterNumber;
 use bb_proto::cluster::{
-    Filled, HandOver, Heartbeat, Lease as LeaseRequest, LeaseReply, Propose, ProposeReply,
-    RaftMessages, Suspect,
+    Filled, Heartbeat, Lease as LeaseRequest, LeaseReply, Propose, ProposeReply, RaftMessages,
+    Suspect,
 };
 use bb_proto::meta::{Done, decode, encode};
 use bb_proto::{Code, Failure, Kind, NodeId};
@@ -111,15 +111,6 @@ impl Membership {
             let text = format!("this is node {} in incarnation {}", me.0, me.1);
             Err(Failure::new(Code::Fenced, text))
         }
-    }
-
-    fn handle_handover(self: &Rc<Self>, request: &HandOver) -> Result<(), Failure> {
-        let wanted: Reconfigure = decode(&request.reconfigure)?;
-        for change in wanted.changes {
-            let this = self.clone();
-            self.env.rt.spawn(async move { this.hand_over_one(change).await });
-        }
-        Ok(())
     }
 
     async fn handle_lease(

@@ -18,6 +18,11 @@ use bb_runtime::boxed;
 use futures_util::future::{FutureExt, LocalBoxFuture, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
+use crate::env::Env;
+use crate::follower::MapFollower;
+use crate::process::Process;
+use crate::propose::Proposer;
+use crate::raft::group::RaftGroup;
 use crate::{Membership, RETRY_DELAY};
 
 /// Timeout for handing over all partitions: the drain timeout plus two map updates.
@@ -32,33 +37,38 @@ const ORDER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Keeps a command far below the maximum size of a log entry.
 const CHANGES_PER_COMMAND: usize = 1024;
 
-impl Membership {
-    /// Hands this process's roles over to other nodes as far as possible, within five seconds.
-    #[inline(never)]
-    pub fn shut_down_gracefully(self: &Rc<Self>) -> LocalBoxFuture<'_, ()> {
-        boxed(|| async move {
-            if !self.env.lifecycle.has_joined()
-                || self.env.lifecycle.exit_reason().is_some()
-                || !self.has_active_peer()
-            {
-                return;
-            }
-            if self.process.is_cluster_stopping() {
-                let _ = self.env.rt.timeout(ORDER_TIMEOUT, self.pass_on_stop_order()).await;
-                return;
-            }
-            let began = self.env.rt.now();
-            let given = self.env.rt.timeout(HANDOVER_TIMEOUT, self.hand_over_all()).await;
-            let lead = self.env.rt.timeout(MAP_UPDATE_TIMEOUT, self.transfer_leadership()).await;
-            let down = self.env.rt.timeout(MAP_UPDATE_TIMEOUT, self.mark_self_down()).await;
-            tracing::info!(
-                handover_finished = given.is_ok(),
-                leadership_released = lead.is_ok(),
-                down_proposed = down.is_ok(),
-                elapsed_ms = u64::try_from(self.env.rt.now().since(began).as_millis()).unwrap_or(0),
-                "handed over partitions and Raft leadership before shutdown"
-            );
-        })
+/// A graceful shutdown.
+struct Shutdown {
+    env: Rc<Env>,
+    process: Rc<Process>,
+    group: Rc<RaftGroup>,
+    proposer: Rc<Proposer>,
+    follower: Rc<MapFollower>,
+}
+
+impl Shutdown {
+    async fn run(&self) {
+        if !self.env.lifecycle.has_joined()
+            || self.env.lifecycle.exit_reason().is_some()
+            || !self.has_active_peer()
+        {
+            return;
+        }
+        if self.process.is_cluster_stopping() {
+            let _ = self.env.rt.timeout(ORDER_TIMEOUT, self.pass_on_stop_order()).await;
+            return;
+        }
+        let began = self.env.rt.now();
+        let given = self.env.rt.timeout(HANDOVER_TIMEOUT, self.hand_over_all()).await;
+        let lead = self.env.rt.timeout(MAP_UPDATE_TIMEOUT, self.transfer_leadership()).await;
+        let down = self.env.rt.timeout(MAP_UPDATE_TIMEOUT, self.mark_self_down()).await;
+        tracing::info!(
+            handover_finished = given.is_ok(),
+            leadership_released = lead.is_ok(),
+            down_proposed = down.is_ok(),
+            elapsed_ms = u64::try_from(self.env.rt.now().since(began).as_millis()).unwrap_or(0),
+            "handed over partitions and Raft leadership before shutdown"
+        );
     }
 
     /// On a voter, waits until every other server has this map or has stopped. They could not learn
@@ -89,7 +99,7 @@ impl Membership {
     }
 
     /// Refuses further partitions, and waits until this process serves those that it has accepted.
-    async fn await_arrivals(self: &Rc<Self>) {
+    async fn await_arrivals(&self) {
         let handovers = &self.env.shared.process_wide.handovers;
         handovers.close();
         while handovers.is_any_pending(&self.env.shared.map(), self.env.shared.node) {
@@ -98,7 +108,7 @@ impl Membership {
         }
     }
 
-    async fn hand_over_all(self: &Rc<Self>) {
+    async fn hand_over_all(&self) {
         let _ = self.env.rt.timeout(ARRIVAL_TIMEOUT, self.await_arrivals()).await;
         let map = self.env.shared.map();
         let entries = (0..).map(PartitionId).zip(&map.partitions);
@@ -152,7 +162,7 @@ impl Membership {
 
     /// Ends the lease and proposes `Down` for this process. Once every shard has confirmed, the
     /// remaining partitions no longer serve, so the map may fail them over at once.
-    async fn mark_self_down(self: &Rc<Self>) {
+    async fn mark_self_down(&self) {
         let confirmed = self.process.prepare_down();
         if !Mutant::DownBeforeShardsConfirm.is_active() {
             confirmed.await;
@@ -172,5 +182,20 @@ impl Membership {
                 "could not mark this node down before shutdown"
             );
         }
+    }
+}
+
+impl Membership {
+    /// Hands this process's roles over to other nodes as far as possible, within five seconds.
+    #[inline(never)]
+    pub fn shut_down_gracefully(self: &Rc<Self>) -> LocalBoxFuture<'_, ()> {
+        let shutdown = Shutdown {
+            env: self.env.clone(),
+            process: self.process.clone(),
+            group: self.group.clone(),
+            proposer: self.proposer.clone(),
+            follower: self.follower.clone(),
+        };
+        boxed(|| async move { shutdown.run().await })
     }
 }

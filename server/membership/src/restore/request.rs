@@ -1,6 +1,7 @@
 //! Handles the requests of a restore.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 use std::time::Duration;
 
 use bb_bfs::process_id::ProcessId;
@@ -16,6 +17,9 @@ use futures_util::future::{LocalBoxFuture, join_all};
 
 use super::record;
 use crate::Membership;
+use crate::env::Env;
+use crate::process::Process;
+use crate::raft::group::RaftGroup;
 use crate::raft::voter::Voter;
 
 /// A node that does not reply within this time is not a survivor.
@@ -34,16 +38,87 @@ impl Membership {
         bfs: &'a dyn Bfs,
         request: Incoming,
     ) -> LocalBoxFuture<'a, Result<Response, Failure>> {
+        let restore = Restore {
+            env: self.env.clone(),
+            process: self.process.clone(),
+            group: self.group.clone(),
+        };
         boxed(|| async move {
             Ok(Response::body(match request.header.kind {
-                Kind::QuorumSurvey => encode(&self.own_survey().await),
-                Kind::RestoreQuorum => encode(&self.restore(bfs, &decode(&request.body)?).await?),
+                Kind::QuorumSurvey => encode(&restore.own_survey().await),
+                Kind::RestoreQuorum => encode(&restore.run(bfs, &decode(&request.body)?).await?),
                 kind => return Err(Failure::unhandled(kind)),
             }))
         })
     }
+}
 
-    async fn restore(&self, bfs: &dyn Bfs, wanted: &RestoreQuorum) -> Result<RestorePlan, Failure> {
+/// Adds what a voter knows. The lost leader may have committed, and acted on, commands that this
+/// voter has only logged. They count as committed, as they would if this voter won an election.
+fn add_raft_state(survey: &mut QuorumSurvey, voter: &Voter, committed: &ClusterMap) {
+    let (status, unapplied) = (voter.consensus.status(), voter.consensus.unapplied());
+    survey.voter = voter.consensus.number().0;
+    (survey.last_term, survey.last_index) = unapplied.last;
+    survey.voters = status.voters.iter().map(|number| number.0).collect();
+    survey.voters_outgoing = status.voters_outgoing.iter().map(|number| number.0).collect();
+    survey.has_leader |= status.leader.is_some();
+    let mut state = voter.replicated.state().clone();
+    // The node may have fetched a committed map that its log does not lead to.
+    let agrees =
+        |map: &ClusterMap| map.epoch == committed.epoch && map.partitions == committed.partitions;
+    let mut extends_committed = agrees(&state.map);
+    for (term, bytes) in &unapplied.commands {
+        let Ok(command) = Command::decode_command(bytes) else { break };
+        state.execute(*term, &command);
+        extends_committed |= agrees(&state.map);
+    }
+    survey.lease_ms = state.longest_lease_ms();
+    if extends_committed && state.map.epoch > committed.epoch {
+        survey.map = state.map.encode_map();
+        survey.annex = encode(&state.annex);
+    }
+    // The events must never make the reply too large, or this node would count as lost.
+    let events = encode(&state.events);
+    if encode(&*survey).len() + events.len() + FIELD_HEADER_BYTES <= BODY_BYTES_MAX as usize {
+        survey.events = events;
+    }
+}
+
+/// Fails if a process of `node` holds its lock, and so may be running behind a broken network.
+async fn check_exited(bfs: &dyn Bfs, map: &ClusterMap, node: NodeId) -> Result<(), Failure> {
+    let known = map.node(node).map_or(0, |entry| entry.incarnation);
+    // Without a quorum, the map has not learned of the node's later starts.
+    for incarnation in known.. {
+        let process = ProcessId::new(node.0, incarnation);
+        let lock = bfs.inspect_lock(process).await.map_err(|error| bfs_failure(&error))?;
+        if lock.is_held {
+            let why = format!(
+                "node {node} does not reply, but still holds its lock on the backing file system; \
+                 stop its server, or remove {PRIVATE_DIRECTORY}/lock.{node}.{incarnation} if its \
+                 host is powered off"
+            );
+            return Err(Failure::new(Code::Invalid, why));
+        }
+        if lock.origin == LockOrigin::Missing && incarnation > known {
+            break;
+        }
+    }
+    Ok(())
+}
+
+fn bfs_failure(error: &BfsError) -> Failure {
+    Failure::new(Code::BfsUnavailable, format!("a restore needs the backing file system: {error}"))
+}
+
+/// Surveys the nodes, and publishes a restored map.
+struct Restore {
+    env: Rc<Env>,
+    process: Rc<Process>,
+    group: Rc<RaftGroup>,
+}
+
+impl Restore {
+    async fn run(&self, bfs: &dyn Bfs, wanted: &RestoreQuorum) -> Result<RestorePlan, Failure> {
         let surveys = self.survey_all().await;
         let named = (wanted.confirmed || !wanted.lost.is_empty()).then_some(&wanted.lost[..]);
         let (map, plan) = plan_restore(&surveys, named).map_err(|error| {
@@ -125,61 +200,4 @@ impl Membership {
         }
         survey
     }
-}
-
-/// Adds what a voter knows. The lost leader may have committed, and acted on, commands that this
-/// voter has only logged. They count as committed, as they would if this voter won an election.
-fn add_raft_state(survey: &mut QuorumSurvey, voter: &Voter, committed: &ClusterMap) {
-    let (status, unapplied) = (voter.consensus.status(), voter.consensus.unapplied());
-    survey.voter = voter.consensus.number().0;
-    (survey.last_term, survey.last_index) = unapplied.last;
-    survey.voters = status.voters.iter().map(|number| number.0).collect();
-    survey.voters_outgoing = status.voters_outgoing.iter().map(|number| number.0).collect();
-    survey.has_leader |= status.leader.is_some();
-    let mut state = voter.replicated.state().clone();
-    // The node may have fetched a committed map that its log does not lead to.
-    let agrees =
-        |map: &ClusterMap| map.epoch == committed.epoch && map.partitions == committed.partitions;
-    let mut extends_committed = agrees(&state.map);
-    for (term, bytes) in &unapplied.commands {
-        let Ok(command) = Command::decode_command(bytes) else { break };
-        state.execute(*term, &command);
-        extends_committed |= agrees(&state.map);
-    }
-    survey.lease_ms = state.longest_lease_ms();
-    if extends_committed && state.map.epoch > committed.epoch {
-        survey.map = state.map.encode_map();
-        survey.annex = encode(&state.annex);
-    }
-    // The events must never make the reply too large, or this node would count as lost.
-    let events = encode(&state.events);
-    if encode(&*survey).len() + events.len() + FIELD_HEADER_BYTES <= BODY_BYTES_MAX as usize {
-        survey.events = events;
-    }
-}
-
-/// Fails if a process of `node` holds its lock, and so may be running behind a broken network.
-async fn check_exited(bfs: &dyn Bfs, map: &ClusterMap, node: NodeId) -> Result<(), Failure> {
-    let known = map.node(node).map_or(0, |entry| entry.incarnation);
-    // Without a quorum, the map has not learned of the node's later starts.
-    for incarnation in known.. {
-        let process = ProcessId::new(node.0, incarnation);
-        let lock = bfs.inspect_lock(process).await.map_err(|error| bfs_failure(&error))?;
-        if lock.is_held {
-            let why = format!(
-                "node {node} does not reply, but still holds its lock on the backing file system; \
-                 stop its server, or remove {PRIVATE_DIRECTORY}/lock.{node}.{incarnation} if its \
-                 host is powered off"
-            );
-            return Err(Failure::new(Code::Invalid, why));
-        }
-        if lock.origin == LockOrigin::Missing && incarnation > known {
-            break;
-        }
-    }
-    Ok(())
-}
-
-fn bfs_failure(error: &BfsError) -> Failure {
-    Failure::new(Code::BfsUnavailable, format!("a restore needs the backing file system: {error}"))
 }
