@@ -1,7 +1,6 @@
 //! The annex: replicated state that every server needs, but no client.
 //!
-//! The client library exports [`ClusterMap`], so the map cannot gain fields. The annex can. A voter
-//! drops a field that it does not know, so a release that adds one needs a new command version.
+//! A voter drops a field that it does not know, so a new field needs a new command version.
 
 use bb_proto::Tick;
 use prost::Message;

@@ -7,8 +7,7 @@ use crate::setting::{Setting, Storage, Unit};
 
 /// A row has the name, the [`Unit`], the help text, and one of these:
 ///
-/// - `policy(..)` declares a field of [`Policy`]. The client library exports that type, so a
-///   new setting belongs in the annex.
+/// - `policy(..)` declares a field of [`Policy`]. A new setting belongs in the annex.
 /// - `map(..)` names a field that both the cluster map and [`crate::Settings`] have.
 /// - `other(..)` gives any [`Storage`].
 macro_rules! settings {
