@@ -58,11 +58,8 @@ impl Membership {
     }
 
     fn is_removed_in_map(&self) -> bool {
-        self.env
-            .shared
-            .map()
-            .node(self.env.shared.node)
-            .is_some_and(|me| me.has_left() || me.damaged)
+        let map = self.env.shared.map();
+        map.node(self.env.shared.node).is_some_and(|me| me.has_left() || me.damaged)
     }
 
     /// Fails once the map shows that this node may not rejoin. After a long absence, the node's own
