@@ -2,13 +2,13 @@
 
 use std::rc::Rc;
 
-use bb_cluster::{AnnexChange, Command};
+use bb_cluster::Command;
 use bb_proto::cluster::{Propose, ProposeReply};
 use bb_proto::meta::{decode, encode};
 use bb_proto::{Code, Failure};
 use bb_transport::Incoming;
 
-use super::Membership;
+use crate::Membership;
 
 impl Membership {
     /// Forwards an administrator's command to the leader. This node has the resulting map when it
@@ -23,32 +23,16 @@ impl Membership {
         let Some(action) = command.admin_action() else {
             return Err(Failure::new(Code::Denied, "only servers may propose this change"));
         };
-        match (&command.change, &command.annex) {
-            (Some(change), _) => self.check_supported(change).await?,
-            (
-                None,
-                Some(
-                    AnnexChange::Tree(_)
-                    | AnnexChange::JobRetention(_)
-                    | AnnexChange::SyncAge(_)
-                    | AnnexChange::DirectoryLeases(_)
-                    | AnnexChange::StopDomain(_)
-                    | AnnexChange::StopCluster(()),
-                ),
-            ) => {
-                self.check_annex_command(&command).await?;
-            }
-            (None, _) => self.enable_annex().await?,
-        }
+        self.env.check_supported(&command).await?;
         // Only servers write the event log.
         let command = Command { events: Vec::new(), ..command }
             .because(format!("requested from host {}", request.peer.host));
-        let executed = self.propose_once(&command).await?;
+        let executed = self.proposer.propose_once(&command).await?;
         if !executed.rejection.is_empty() {
             tracing::info!(action, reason = executed.rejection, "the cluster rejected the command");
         }
-        self.fetch_map(None).await;
-        Ok(ProposeReply { epoch: self.shared.map().epoch, outcome: encode(&executed) })
+        self.follower.fetch_map(None).await;
+        Ok(ProposeReply { epoch: self.env.shared.map().epoch, outcome: encode(&executed) })
     }
 }
 

@@ -1,17 +1,15 @@
-//! Distributes the annex of the cluster map. A node installs it before the map that it came with.
+//! Changes the annex of the cluster map, and waits until this node has the result.
 
 use std::rc::Rc;
 
-use bb_cluster::{Annex, Command, CommandResult};
+use bb_cluster::{Command, CommandResult};
 use bb_proto::cluster::{Propose, ProposeReply};
-use bb_proto::meta::{GetMapReply, decode};
+use bb_proto::meta::decode;
 use bb_proto::{Code, Failure, Kind};
 use bb_runtime::boxed;
-use bb_transport::Role;
 use futures_util::future::LocalBoxFuture;
-use prost::Message;
 
-use super::{Membership, ViewChange};
+use crate::Membership;
 
 impl Membership {
     /// Applies a command for trees or rules. Afterwards this node's annex shows its effect.
@@ -21,10 +19,7 @@ impl Membership {
         command: &'a Command,
     ) -> LocalBoxFuture<'a, Result<(), Failure>> {
         boxed(|| async move {
-            self.check_annex_command(command).await.map_err(|failure| match failure.kind() {
-                Code::Invalid => Failure::errno(libc::EOPNOTSUPP, failure.detail),
-                _ => failure,
-            })?;
+            self.env.check_supported(command).await?;
             let rejection = self.apply_and_fetch(command).await?.rejection;
             if rejection.is_empty() { Ok(()) } else { Err(Failure::errno(libc::EINVAL, rejection)) }
         })
@@ -34,65 +29,17 @@ impl Membership {
     /// proves that the leader has not been deposed.
     #[inline(never)]
     pub fn catch_up(self: &Rc<Self>) -> LocalBoxFuture<'_, Result<(), Failure>> {
-        boxed(|| async move {
-            if self.shared.map().has_annex() {
-                self.apply_and_fetch(&Command::record(Vec::new())).await?;
-            }
-            Ok(())
-        })
+        boxed(|| async move { self.apply_and_fetch(&Command::record(Vec::new())).await.map(drop) })
     }
 
     async fn apply_and_fetch(self: &Rc<Self>, command: &Command) -> Result<CommandResult, Failure> {
         let request = Propose { command: command.encode_command() };
-        let reply: ProposeReply = decode(&self.call_leader(Kind::Propose, &request).await?)?;
+        let reply: ProposeReply = decode(&self.group.call_leader(Kind::Propose, &request).await?)?;
         self.update_map().await;
         // Before it has joined, a node has its stored map but no annex.
-        if !self.has_joined() || self.shared.map().epoch < reply.epoch {
+        if !self.env.lifecycle.has_joined() || self.env.shared.map().epoch < reply.epoch {
             return Err(Failure::new(Code::Busy, "this node has an older cluster map"));
         }
         decode(&reply.outcome)
-    }
-
-    /// Installs `annex` on all shards, if it is newer than the current one.
-    pub(super) fn install_annex(&self, annex: &Annex) {
-        if annex.epoch > self.shared.annex().epoch {
-            self.shared.set_annex(annex.clone());
-            self.local.persist_annex(annex);
-            self.publish(ViewChange { map: true, ..ViewChange::default() });
-            if self.must_stop_for_maintenance() {
-                self.changed.notify_all();
-            }
-        }
-    }
-
-    /// Installs the annex of a reply, if it has one.
-    pub(super) fn accept_annex(&self, reply: &GetMapReply) {
-        match Annex::decode_annex(&reply.annex) {
-            Ok(annex) => self.install_annex(&annex),
-            Err(error) => tracing::debug!(%error, "ignoring the annex of a cluster map"),
-        }
-    }
-
-    /// Adds the annex to a reply, if the caller wants it and has an older one.
-    pub(super) fn with_annex(
-        &self,
-        reply: GetMapReply,
-        known: Option<u64>,
-        role: Role,
-    ) -> GetMapReply {
-        let Some(known) = known else { return reply };
-        let mut annex = self.shared.annex();
-        // A node that has just started has only its stored map, which needs the stored annex.
-        if annex.epoch == 0 {
-            annex = Rc::new(self.local.annex());
-        }
-        if known >= annex.epoch {
-            return reply;
-        }
-        let annex = match role {
-            Role::Server => annex.encode_to_vec(),
-            Role::Client => annex.for_clients().encode_to_vec(),
-        };
-        GetMapReply { annex, ..reply }
     }
 }

@@ -2,62 +2,69 @@
 //! running process loses that role.
 
 use std::rc::Rc;
-use std::time::Duration;
 
 use bb_cluster::{Change, NewReplicas, Reconfigure};
-use bb_proto::local_health::LocalHealth;
-use bb_proto::{ConfigNumber, NodeId, PartitionId};
+use bb_proto::cluster::HandOver;
+use bb_proto::meta::decode;
+use bb_proto::{Failure, PartitionId};
 
-use super::Membership;
-
-/// How long new requests are blocked while operations in flight drain. After that the handover is
-/// abandoned.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
-/// A drain also gets the time for this many writes to the commit log, which may be slow.
-const DRAIN_LOG_WRITES: u32 = 8;
+use crate::Membership;
+use crate::env::Env;
+use crate::follower::MapFollower;
+use crate::process::Process;
+use crate::propose::Proposer;
 
 impl Membership {
-    /// Drains the partition of `change`. If that fails, nothing has been proposed yet, so the
-    /// partition simply keeps serving.
-    pub(super) async fn drain(&self, change: &NewReplicas) -> bool {
-        let Some(shards) = self.shards() else { return false };
-        let (partition, config) =
-            (PartitionId(change.partition), ConfigNumber(change.entry.config));
-        let log_write = Duration::from_micros(self.local_health().log_at_least_us.into());
-        let limit = DRAIN_TIMEOUT + log_write * DRAIN_LOG_WRITES;
-        shards.drain(partition, config, NodeId(change.entry.primary), limit).await
-    }
-
-    pub(super) fn local_health(&self) -> LocalHealth {
-        self.shared.process_wide.observations.current().local
-    }
-
-    pub(super) async fn hand_over_one(self: &Rc<Self>, change: NewReplicas) {
-        // The request may have overtaken the impairment that is its reason.
-        if self.local_health().mount_failing_s > 0
-            && !self.shared.annex().is_impaired(self.shared.node.0)
-        {
-            self.fetch_map(None).await;
+    pub(super) fn handle_handover(self: &Rc<Self>, request: &HandOver) -> Result<(), Failure> {
+        let wanted: Reconfigure = decode(&request.reconfigure)?;
+        for change in wanted.changes {
+            let handover = Handover {
+                env: self.env.clone(),
+                process: self.process.clone(),
+                proposer: self.proposer.clone(),
+                follower: self.follower.clone(),
+            };
+            self.env.rt.spawn(async move { handover.run(change).await });
         }
-        if !self.drain(&change).await {
+        Ok(())
+    }
+}
+
+/// The handover of one partition.
+struct Handover {
+    env: Rc<Env>,
+    process: Rc<Process>,
+    proposer: Rc<Proposer>,
+    follower: Rc<MapFollower>,
+}
+
+impl Handover {
+    async fn run(&self, change: NewReplicas) {
+        // The request may have overtaken the impairment that is its reason.
+        if self.env.local_health().mount_failing_s > 0
+            && !self.env.shared.annex().is_impaired(self.env.shared.node.0)
+        {
+            self.follower.fetch_map(None).await;
+        }
+        if !self.process.drain(&change).await {
             return;
         }
         let (partition, config) = (PartitionId(change.partition), change.entry.config);
         let executed = self.reconfigure(change.clone()).await;
         if executed {
-            return self.fetch_map(None).await;
+            return self.follower.fetch_map(None).await;
         }
         // The command may still be applied later. Supersede it with one that keeps the role here.
         loop {
-            let map = self.shared.map();
+            let map = self.env.shared.map();
             let entry = map.partition(partition).cloned().unwrap_or_default();
-            if entry.config != config || entry.primary != self.shared.node.0 {
+            if entry.config != config || entry.primary != self.env.shared.node.0 {
                 return;
             }
             if self.reconfigure(NewReplicas { entry, ..change.clone() }).await {
-                self.fetch_map(None).await;
+                self.follower.fetch_map(None).await;
             }
-            self.rt.sleep(super::RETRY_DELAY).await;
+            self.env.rt.sleep(super::RETRY_DELAY).await;
         }
     }
 
@@ -65,7 +72,7 @@ impl Membership {
     async fn reconfigure(&self, change: NewReplicas) -> bool {
         let partition = change.partition;
         let executed =
-            self.propose(Change::Reconfigure(Reconfigure { changes: vec![change] })).await;
+            self.proposer.propose(Change::Reconfigure(Reconfigure { changes: vec![change] })).await;
         executed.rejection.is_empty() && !executed.not_changed.contains(&partition)
     }
 }

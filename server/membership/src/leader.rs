@@ -1,24 +1,35 @@
 //! The duties of the Raft leader: advancing the tick, granting leases, detecting failures and
 //! running the planner.
 
+mod blockers;
+mod eject;
+mod impairments;
+mod starting;
+mod voter_changes;
+
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
 use bb_cluster::{
-    Audience, Change, ClusterState, Command, DownDecision, LivenessView, NodeIncarnation,
-    NodeState, PlanInput, Reconfigure, Suspicion, Tick, decide_down, plan,
+    Change, ClusterState, Command, DownDecision, LeaseHistory, LivenessView, NodeIncarnation,
+    NodeState, PlanInput, PlanLimits, RebuildWatch, Reconfigure, StartWatch, Suspicion, Tick,
+    decide_down, plan,
 };
 use bb_mutants::Mutant;
 use bb_proto::cluster::{FilledReplica, HandOver, Lease as LeaseRequest, LeaseReply, Suspect};
 use bb_proto::{Code, ConfigNumber, Failure, Incarnation, Kind, NodeId, PartitionId};
 use prost::Message;
 
-use super::raft::voter::Voter;
-use super::voter_changes::is_changing_voters;
-use super::{LeaderState, Membership, outcome};
-use bb_transport::Role;
+use crate::env::Env;
+use crate::leader::voter_changes::is_changing_voters;
+use crate::outcome;
+use crate::raft::group::RaftGroup;
+use crate::raft::voter::Voter;
 
+/// How often the leader looks at the reported rebuild.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval of the leader's main loop.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Iterations of the main loop per planning round.
@@ -33,6 +44,39 @@ const URGENT_HANDOVER_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// Length of a tick.
 const TICK: Duration = Duration::from_secs(1);
 
+/// The duties of this node while it leads. It changes the map only through Raft.
+pub(crate) struct Leader {
+    env: Rc<Env>,
+    group: Rc<RaftGroup>,
+    limits: PlanLimits,
+    leading: RefCell<LeaderState>,
+}
+
+/// The leader's state for its term. Empty on other nodes.
+#[derive(Default)]
+struct LeaderState {
+    term: u64,
+    grants: u64,
+    last_grants: BTreeMap<NodeId, u64>,
+    /// Nodes that have a corrupt log and may still hold a lease.
+    corrupt: BTreeSet<NodeId>,
+    leases: BTreeMap<NodeId, LeaseHistory>,
+    suspicions: Vec<Suspicion>,
+    reports: bb_cluster::Reports,
+    /// The earliest time at which an impaired leader tries again to step down.
+    next_transfer_at: Duration,
+    going_down: BTreeSet<NodeId>,
+    backfilled: BTreeSet<FilledReplica>,
+    states: BTreeMap<NodeId, (i32, u64, Duration)>,
+    /// The configuration and time of the last handover request for each partition.
+    handover_requests: BTreeMap<PartitionId, (ConfigNumber, Duration)>,
+    ejections: eject::Ejections,
+    /// The voters of the Raft group after this term's last change, once that is durable.
+    confirmed_voters: Option<BTreeSet<bb_consensus::VoterNumber>>,
+    /// The starts of nodes that are down, by node and by the tick at which it went down.
+    starts: BTreeMap<(u32, u64), StartWatch>,
+}
+
 impl LeaderState {
     /// Forgets an earlier term. The leader enters a term again if it could not confirm its
     /// leadership, and an ejection may have begun meanwhile.
@@ -43,18 +87,28 @@ impl LeaderState {
     }
 }
 
-impl Membership {
-    pub(super) async fn lead_when_elected(self: Rc<Self>, voter: Rc<Voter>) {
+fn is_current_backfill(state: &ClusterState, replica: &FilledReplica) -> bool {
+    state.map.partition(PartitionId(replica.partition)).is_some_and(|entry| {
+        entry.config == replica.config && entry.filling.contains(&replica.node)
+    })
+}
+
+impl Leader {
+    pub(crate) fn new(env: Rc<Env>, group: Rc<RaftGroup>, limits: PlanLimits) -> Rc<Self> {
+        Rc::new(Self { env, group, limits, leading: RefCell::default() })
+    }
+
+    pub(crate) async fn lead_when_elected(self: Rc<Self>, voter: Rc<Voter>) {
         loop {
             let changed = voter.consensus.changed().notified();
-            if voter.consensus.stopped().is_some() || self.lifecycle.is_stopped() {
+            if voter.consensus.stopped().is_some() || self.env.lifecycle.is_stopped() {
                 return;
             }
             if voter.is_leader() {
                 self.lead(&voter).await;
                 // If leadership could not be confirmed, the group resolves it within an election
                 // timeout.
-                self.rt.sleep(POLL_INTERVAL).await;
+                self.env.rt.sleep(POLL_INTERVAL).await;
             } else {
                 changed.await;
             }
@@ -70,14 +124,17 @@ impl Membership {
             return;
         }
         // The previous leader may have failed before it announced its last changes.
-        self.broadcast_epoch();
-        self.rt.spawn(self.clone().eject_overdue_nodes(voter.clone(), term));
-        self.rt.spawn(self.clone().watch_starts(voter.clone(), term));
-        let (mut ticked, mut polls) = (self.rt.now(), 0);
-        while voter.is_leader() && voter.consensus.term() == term && !self.lifecycle.is_stopped() {
+        self.env.broadcast_epoch();
+        self.env.rt.spawn(self.clone().eject_overdue_nodes(voter.clone(), term));
+        self.env.rt.spawn(self.clone().watch_starts(voter.clone(), term));
+        let (mut ticked, mut polls) = (self.env.rt.now(), 0);
+        while voter.is_leader()
+            && voter.consensus.term() == term
+            && !self.env.lifecycle.is_stopped()
+        {
             self.track_node_states(voter);
-            if self.rt.now().since(ticked) >= TICK {
-                ticked = self.rt.now();
+            if self.env.rt.now().since(ticked) >= TICK {
+                ticked = self.env.rt.now();
                 let tick = voter.replicated.state().tick.0 + 1;
                 self.spawn_proposal(voter, Command::new(Change::Tick(Tick { tick })));
             }
@@ -92,16 +149,16 @@ impl Membership {
             if polls % POLLS_PER_TRANSFER == 0 {
                 self.step_down_if_draining(voter);
             }
-            self.rt.sleep(POLL_INTERVAL).await;
+            self.env.rt.sleep(POLL_INTERVAL).await;
         }
         *self.leading.borrow_mut() = LeaderState::default();
     }
 
     /// The planner never replaces the leader's vote, so a draining leader must step down first.
     fn step_down_if_draining(&self, voter: &Voter) {
-        let map = self.shared.map();
+        let map = self.env.shared.map();
         let must_move =
-            map.node(self.shared.node).is_some_and(|me| me.draining && map.vote_can_move(me));
+            map.node(self.env.shared.node).is_some_and(|me| me.draining && map.vote_can_move(me));
         let has_successor = map.nodes.iter().any(|n| n.voter != 0 && n.is_active() && !n.draining);
         if must_move && has_successor && !is_changing_voters(voter) {
             tracing::info!("this node is draining; transferring Raft leadership");
@@ -109,15 +166,11 @@ impl Membership {
         }
     }
 
-    pub(super) fn now(&self) -> Duration {
-        Duration::from_nanos(self.rt.now().as_nanos())
-    }
-
     /// Proposes a command without waiting for the result.
-    pub(super) fn spawn_proposal(&self, voter: &Rc<Voter>, command: Command) {
+    fn spawn_proposal(&self, voter: &Rc<Voter>, command: Command) {
         let voter = voter.clone();
-        self.rt.spawn(async move {
-            match Self::propose_as_leader(&voter, command.encode_command()).await {
+        self.env.rt.spawn(async move {
+            match voter.propose(command.encode_command()).await {
                 Ok(executed) if executed.rejection.is_empty() => {}
                 Ok(executed) => tracing::debug!(outcome = outcome(&executed), "command rejected"),
                 Err(failure) => tracing::debug!(%failure, "failed to propose a command"),
@@ -127,7 +180,7 @@ impl Membership {
 
     /// Records when each node entered its current state and incarnation.
     fn track_node_states(&self, voter: &Voter) {
-        let now = self.now();
+        let now = self.env.now();
         let state = voter.replicated.state();
         let mut leading = self.leading.borrow_mut();
         let leading = &mut *leading;
@@ -149,19 +202,19 @@ impl Membership {
         }
     }
 
-    pub(super) fn with_liveness_view<T>(
+    fn with_liveness_view<T>(
         &self,
         voter: &Voter,
         decide: impl FnOnce(&ClusterState, &LivenessView<'_>) -> T,
     ) -> T {
         let state = voter.replicated.state();
         let leading = self.leading.borrow();
-        let since = voter.consensus.leading_since().unwrap_or_else(|| self.rt.now());
+        let since = voter.consensus.leading_since().unwrap_or_else(|| self.env.rt.now());
         decide(
             &state,
             &LivenessView {
-                now: self.now(),
-                leader: self.shared.node,
+                now: self.env.now(),
+                leader: self.env.shared.node,
                 elected_at: Duration::from_nanos(since.as_nanos()),
                 suspicions: &leading.suspicions,
                 leases: &leading.leases,
@@ -213,7 +266,7 @@ impl Membership {
     }
 
     fn plan(self: &Rc<Self>, voter: &Rc<Voter>, term: u64) {
-        let now = self.now();
+        let now = self.env.now();
         let next = {
             let state = voter.replicated.state();
             let mut leading = self.leading.borrow_mut();
@@ -229,7 +282,7 @@ impl Membership {
                 .map(|(node, (_, _, since))| (*node, now.saturating_sub(*since)))
                 .collect();
             let known = PlanInput {
-                leader: self.shared.node,
+                leader: self.env.shared.node,
                 time_in_state: &time_in_state,
                 backfilled: &filled,
                 load: &BTreeMap::new(),
@@ -254,25 +307,26 @@ impl Membership {
 
     /// Whether a node has not renewed its lease at this leader for the time of a suspicion.
     fn is_silent(&self, node: NodeId) -> bool {
-        let suspect = Duration::from_millis(self.shared.map().suspect_ms.into());
+        let suspect = Duration::from_millis(self.env.shared.map().suspect_ms.into());
         let lease = self.leading.borrow().leases.get(&node).copied().unwrap_or_default();
-        lease.started_at.max(lease.renewed_at).is_none_or(|seen| self.now() >= seen + suspect)
+        lease.started_at.max(lease.renewed_at).is_none_or(|seen| self.env.now() >= seen + suspect)
     }
 
     /// Requests each handover once per configuration, and retries later. The primary may not have
     /// drained in time, or the request may have been lost.
     fn request_handovers(&self, voter: &Rc<Voter>, wanted: Vec<bb_cluster::NewReplicas>) {
-        let now = self.now();
+        let now = self.env.now();
         let mut by_node: BTreeMap<NodeId, Reconfigure> = BTreeMap::new();
         for change in wanted {
             let (id, config) = (PartitionId(change.partition), ConfigNumber(change.entry.config));
             let primary =
                 voter.replicated.state().map.partition(id).map(|entry| NodeId(entry.primary));
             let Some(primary) = primary else { continue };
-            let interval = match self.shared.annex().impairment(primary.0).map(|one| one.cause()) {
-                Some(bb_cluster::ImpairmentCause::BackingFs) => URGENT_HANDOVER_RETRY_INTERVAL,
-                _ => HANDOVER_RETRY_INTERVAL,
-            };
+            let interval =
+                match self.env.shared.annex().impairment(primary.0).map(|one| one.cause()) {
+                    Some(bb_cluster::ImpairmentCause::BackingFs) => URGENT_HANDOVER_RETRY_INTERVAL,
+                    _ => HANDOVER_RETRY_INTERVAL,
+                };
             let handed = &mut self.leading.borrow_mut().handover_requests;
             let requested = handed.get(&id).is_some_and(|(before, at)| {
                 *before == config && now.saturating_sub(*at) < interval
@@ -283,35 +337,28 @@ impl Membership {
             }
         }
         for (node, reconfigure) in by_node {
-            let Some(address) = self.shared.address_of(node) else { continue };
+            let Some(address) = self.env.shared.address_of(node) else { continue };
             let body = HandOver { reconfigure: reconfigure.encode_to_vec() }.encode_to_vec();
             let class = bb_proto::ServiceClass::Control;
             let request =
                 bb_transport::Outgoing::new(Kind::HandOver, class, super::RPC_TIMEOUT, body);
-            self.rt.spawn(self.caller.call(&address, request));
+            self.env.rt.spawn(self.env.caller.call(&address, request));
         }
     }
 
-    /// Grants a lease.
-    pub(super) async fn grant_lease(
-        self: &Rc<Self>,
-        request: LeaseRequest,
+    /// Grants a lease, without its map. The caller has confirmed the leadership and installed the
+    /// voter's map, with no await since.
+    pub(crate) fn grant_lease(
+        &self,
+        voter: &Voter,
+        request: &LeaseRequest,
     ) -> Result<LeaseReply, Failure> {
-        let voter = self.leading_voter()?;
-        // Before the barrier, so that a slow Raft log does not look like a silent node.
-        self.record_report(request.node, request.incarnation, request.observations);
-        let barrier = voter.consensus.read_barrier().await;
-        if barrier.is_err() {
-            return Err(self.not_leader());
-        }
-        // No await from here on: the checks and the grant must be atomic.
-        self.sync_from_raft(&voter);
-        let now = self.now();
+        let now = self.env.now();
         let node = NodeId(request.node);
         let mut leading = self.leading.borrow_mut();
         let leading = &mut *leading;
         if leading.term != voter.consensus.term() {
-            return Err(self.not_leader());
+            return Err(self.group.not_leader());
         }
         let state = voter.replicated.state();
         let entry = state.map.node(node);
@@ -335,27 +382,23 @@ impl Membership {
         assert!(last.is_none_or(|last| last < leading.grants), "the grants of a term are ordered");
         leading.last_grants.insert(node, leading.grants);
         assert!(
-            state.map.epoch <= self.shared.map().epoch,
+            state.map.epoch <= self.env.shared.map().epoch,
             "a grant comes with a map of its epoch"
         );
         Ok(LeaseReply {
             lease_ms: state.map.lease_ms,
             epoch: state.map.epoch,
             tick: state.tick.0,
-            map: Some(self.with_annex(
-                self.map_update(request.epoch, true, Audience::Trusted),
-                request.annex_epoch,
-                Role::Server,
-            )),
+            map: None,
             grant: leading.grants,
         })
     }
 
-    pub(super) fn handle_suspect(&self, report: &Suspect) -> Result<(), Failure> {
-        self.leading_voter()?;
-        let now = self.now();
+    pub(crate) fn handle_suspect(&self, report: &Suspect) -> Result<(), Failure> {
+        self.group.leading_voter()?;
+        let now = self.env.now();
         let mut leading = self.leading.borrow_mut();
-        let suspect = Duration::from_millis(self.shared.map().suspect_ms.into());
+        let suspect = Duration::from_millis(self.env.shared.map().suspect_ms.into());
         leading.suspicions.retain(|known| now.saturating_sub(known.at) < suspect);
         let (reporter, node) = (NodeId(report.reporter), NodeId(report.node));
         let incarnation = Incarnation(report.incarnation);
@@ -364,38 +407,60 @@ impl Membership {
         });
         match known {
             Some(known) => known.at = now,
-            None => leading.suspicions.push(Suspicion {
-                reporter,
-                node,
-                incarnation,
-                since: now,
-                at: now,
-            }),
+            None => leading.suspicions.push(Suspicion { reporter, node, incarnation, at: now }),
         }
         Ok(())
     }
 
-    pub(super) fn handle_backfilled(&self, replicas: Vec<FilledReplica>) -> Result<(), Failure> {
-        self.leading_voter()?;
+    pub(crate) fn handle_backfilled(&self, replicas: Vec<FilledReplica>) -> Result<(), Failure> {
+        self.group.leading_voter()?;
         self.leading.borrow_mut().backfilled.extend(replicas);
         Ok(())
     }
 
-    pub(super) fn leading_voter(&self) -> Result<Rc<Voter>, Failure> {
-        let voter = self.voter.borrow().clone().filter(|voter| voter.is_leader());
-        voter.ok_or_else(|| self.not_leader())
+    /// Defers a `Damaged` command for an active node, which may still be serving. The leader
+    /// proposes the command itself once the node's leases have expired. Also defers the `Started`
+    /// of a node that is being ejected or is excluded.
+    pub(crate) fn check_lease_expired(
+        &self,
+        voter: &Voter,
+        command: &Command,
+    ) -> Result<(), Failure> {
+        if let Some(Change::Started(started)) = &command.change
+            && self.leading.borrow().ejections.current == Some(NodeId(started.node))
+        {
+            return Err(Failure::new(Code::Busy, "the node is being ejected"));
+        }
+        if let Some(Change::Started(started)) = &command.change {
+            Self::check_not_excluded(voter, started)?;
+        }
+        let Some(Change::Damaged(name)) = &command.change else { return Ok(()) };
+        let is_serving = voter.replicated.state().map.is_active(name.node);
+        if !is_serving || Mutant::SkipLeaseWait.is_active() {
+            return Ok(());
+        }
+        let mut leading = self.leading.borrow_mut();
+        if leading.term == voter.consensus.term() {
+            leading.corrupt.insert(NodeId(name.node));
+        }
+        Err(Failure::new(Code::Busy, "the node may still hold a lease"))
     }
 
-    pub(super) fn not_leader(&self) -> Failure {
-        let hint = self.leader().filter(|leader| *leader != self.shared.node);
-        Failure::new(Code::NotLeader, "").with_value(hint.map_or(0, |node| node.0.into()))
+    pub(crate) async fn record_rebuilds(&self, voter: &Voter, term: u64) {
+        let mut watch = RebuildWatch::new(&voter.replicated.state().events, self.env.now());
+        while voter.is_leader() && voter.consensus.term() == term {
+            let event = {
+                let (state, leading) = (voter.replicated.state(), self.leading.borrow());
+                let reports = leading.reports.current(&state.map, self.env.now());
+                let work: Vec<_> = reports.map(|(node, own)| (node, own.rebuild)).collect();
+                watch.observe(&state, &work, self.env.now())
+            };
+            if let Some(event) = event {
+                self.env.shared.record_event(&self.env.rt, event);
+            }
+            self.env.rt.sleep(WATCH_INTERVAL).await;
+        }
     }
-}
-
-fn is_current_backfill(state: &ClusterState, replica: &FilledReplica) -> bool {
-    state.map.partition(PartitionId(replica.partition)).is_some_and(|entry| {
-        entry.config == replica.config && entry.filling.contains(&replica.node)
-    })
 }
 
 #[cfg(test)]

@@ -1,33 +1,35 @@
 //! Cluster membership: a node votes on the cluster map, follows it, holds a lease and monitors its
 //! peers.
 //!
-//! | module | responsibility |
+//! [`Membership`] joins the cluster, renews the lease and dispatches requests. Its parts own the
+//! state, and each uses only parts above it in this table.
+//!
+//! | type | module | owns |
+//! |---|---|---|
+//! | `Env` | `env`, `phases` | the runtime, the caller, the node's view and its phase |
+//! | `Process` | `process`, `shards` | the link to the shards; the join and the exit |
+//! | `RaftGroup` | `raft` | this node's voter, and the last known leader |
+//! | `Leader` | `leader` | the state of a term: grants, suspicions, reports, ejections |
+//! | `Proposer` | `propose` | nothing; it sends commands and events to the leader |
+//! | `MapFollower` | `follower` | the map's history; it installs maps and starts voters |
+//! | `Backfills`, `Outdates` | `backfills`, `outdate` | the partitions' pending requests |
+//! | `Heartbeats` | `heartbeat` | the last replies of the monitored peers |
+//! | `LinkMonitor` | `link_monitor` | the probes of the links on which requests get no reply |
+//!
+//! | other module | responsibility |
 //! |---|---|
 //! | `local` | the node's own persistent state |
-//! | `phases` | the phases of this process, from its join to its exit |
-//! | `raft` | a voter: Raft storage, state machine and network |
-//! | `follower` | joining, lease renewal and map updates |
+//! | `join`, `lease_log` | joining, renewing the lease, and logging its loss |
+//! | `new_commands` | enabling the stored formats before the join |
+//! | `domain` | the node's slice and failure domain, and the domain's maintenance |
 //! | `moved_peers` | finding peers at new addresses without a Raft leader |
-//! | `annex` | distributing the annex of the map |
-//! | `domain` | the node's failure domain and its maintenance |
-//! | `events` | recording and reading cluster events |
-//! | `propose` | sending commands to the leader |
-//! | `leader` | the tick, lease grants, failure detection and planning |
-//! | `voter_changes` | replacing voters without a risk to the majority |
-//! | `eject` | ejecting nodes, on request and after the grace period |
-//! | `fence`, `blockers` | fencing the processes that are down; publishing those that block work |
-//! | `starting` | following the starts of nodes that are down |
-//! | `handover` | moving the primary role to a backup |
-//! | `outdate` | letting a primary commit without its former replicas |
-//! | `shutdown` | handing over all roles before a clean exit |
-//! | `heartbeat` | monitoring peers |
-//! | `link_monitor` | probing the links on which requests get no reply |
 //! | `report` | reporting to the leader without a lease |
-//! | `impairments` | the leader's actions against partly broken nodes |
-//! | `lease_log` | logging the loss of the lease |
+//! | `serve`, `admin`, `annex`, `events`, `eject` | requests of peers, administrators and shards |
+//! | `device_loss` | judging the loss of a stopped device |
+//! | `fence` | fencing the processes that are down |
+//! | `handover` | moving the primary role to a backup |
+//! | `shutdown` | handing over all roles before a clean exit |
 //! | `restore` | restoring a lost Raft majority |
-//! | `serve` | request handlers |
-//! | `shards` | the interface to the shards of this node |
 //!
 //! `docs/internals/replication.md` is the specification.
 //!
@@ -36,10 +38,11 @@
 
 mod admin;
 mod annex;
-mod blockers;
+mod backfills;
 mod device_loss;
 mod domain;
 mod eject;
+mod env;
 mod events;
 mod fence;
 mod follower;
@@ -47,7 +50,7 @@ mod follower;
 mod fuzz_tests;
 mod handover;
 mod heartbeat;
-mod impairments;
+mod join;
 mod leader;
 mod lease_log;
 mod link_monitor;
@@ -56,6 +59,7 @@ mod moved_peers;
 mod new_commands;
 mod outdate;
 mod phases;
+mod process;
 mod propose;
 mod raft;
 mod report;
@@ -63,27 +67,33 @@ mod restore;
 mod serve;
 mod shards;
 mod shutdown;
-mod starting;
 #[cfg(test)]
 mod test_log;
-mod voter_changes;
+#[cfg(test)]
+mod tests;
 
-use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_cluster::{
-    ClusterMap, CommandResult, LeaseHistory, MapHistory, NodeEntry, PlanLimits, StartWatch,
-    Suspicion,
-};
+use bb_cluster::{CommandResult, PlanLimits, Tenure};
 use bb_commitlog::Log;
 use bb_context::{Context, Shared};
 use bb_proto::cluster::FilledReplica;
 use bb_proto::{ConfigNumber, NodeId, PartitionId};
 use bb_runtime::Rt;
-use bb_runtime::sync::Notify;
 use bb_transport::Caller;
+
+use backfills::Backfills;
+use env::Env;
+use follower::MapFollower;
+use leader::Leader;
+use outdate::Outdates;
+use phases::Lifecycle;
+use process::Process;
+use propose::Proposer;
+use raft::group::RaftGroup;
 
 pub use admin::describe_proposal;
 pub use device_loss::DeviceLoss;
@@ -96,9 +106,6 @@ pub use raft::voter::{VoterError, create_raft_group};
 pub use restore::adopt_restored_map;
 pub use shards::{Grant, LocalShards, ViewChange};
 
-use phases::Lifecycle;
-use raft::voter::Voter;
-
 /// Timeout of one request between nodes.
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 /// The error for a node that may not rejoin with its current log.
@@ -109,55 +116,18 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The membership service of one node.
 pub struct Membership {
-    rt: Rt,
     log: Rc<Log>,
-    caller: Rc<dyn Caller>,
-    shared: Rc<Shared>,
     local: Rc<LocalStore>,
-    voter: RefCell<Option<Rc<Voter>>>,
-    /// Computes deltas up to this node's current map.
-    history: RefCell<MapHistory>,
-    shards: RefCell<Option<Rc<dyn LocalShards>>>,
-    lifecycle: Lifecycle,
-    /// True once a graceful shutdown has asked for this process's own `Down`.
-    has_requested_down: Cell<bool>,
-    changed: Notify,
-    /// The last known leader.
-    leader: Cell<Option<NodeId>>,
-    /// Completed backfills to report to the leader.
-    backfilled: RefCell<BTreeSet<FilledReplica>>,
-    /// The tenures of this node that wait for the permission to commit.
-    outdating: RefCell<BTreeSet<bb_cluster::Tenure>>,
-    leading: RefCell<LeaderState>,
-    limits: PlanLimits,
     /// Nodes whose corrupt logs are being reported.
     reporting: RefCell<BTreeSet<NodeId>>,
-    fetching: Cell<bool>,
-}
-
-/// The leader's state for its term. Empty on other nodes.
-#[derive(Default)]
-struct LeaderState {
-    term: u64,
-    grants: u64,
-    last_grants: BTreeMap<NodeId, u64>,
-    /// Nodes that have a corrupt log and may still hold a lease.
-    corrupt: BTreeSet<NodeId>,
-    leases: BTreeMap<NodeId, LeaseHistory>,
-    suspicions: Vec<Suspicion>,
-    reports: bb_cluster::Reports,
-    /// The earliest time at which an impaired leader tries again to step down.
-    next_transfer_at: Duration,
-    going_down: BTreeSet<NodeId>,
-    backfilled: BTreeSet<FilledReplica>,
-    states: BTreeMap<NodeId, (i32, u64, Duration)>,
-    /// The configuration and time of the last handover request for each partition.
-    handover_requests: BTreeMap<PartitionId, (ConfigNumber, Duration)>,
-    ejections: eject::Ejections,
-    /// The voters of the Raft group after this term's last change, once that is durable.
-    confirmed_voters: Option<BTreeSet<bb_consensus::VoterNumber>>,
-    /// The starts of nodes that are down, by node and by the tick at which it went down.
-    starts: BTreeMap<(u32, u64), StartWatch>,
+    env: Rc<Env>,
+    process: Rc<Process>,
+    group: Rc<RaftGroup>,
+    leader: Rc<Leader>,
+    proposer: Rc<Proposer>,
+    follower: Rc<MapFollower>,
+    backfills: Rc<Backfills>,
+    outdates: Rc<Outdates>,
 }
 
 /// The inputs of [`Membership::new`].
@@ -173,170 +143,120 @@ pub struct MembershipInit {
 impl Membership {
     /// Creates the service. It does not announce the node until [`Membership::start`].
     pub fn new(ctx: &Context, init: MembershipInit) -> Result<Rc<Self>, VoterError> {
-        let map = ctx.shared.map();
-        let membership = Rc::new(Self {
-            rt: ctx.rt.clone(),
-            log: ctx.log.clone(),
-            caller: ctx.caller.clone(),
-            shared: ctx.shared.clone(),
-            local: init.local,
-            voter: RefCell::default(),
-            history: RefCell::new(MapHistory::new(&map)),
-            shards: RefCell::default(),
-            lifecycle: Lifecycle::default(),
-            has_requested_down: Cell::new(false),
-            changed: Notify::new(),
-            leader: Cell::new(None),
-            backfilled: RefCell::default(),
-            outdating: RefCell::default(),
-            leading: RefCell::default(),
-            limits: init.limits,
-            reporting: RefCell::default(),
-            fetching: Cell::new(false),
-        });
-        membership.start_voter(init.raft_log)?;
+        let Context { rt, log, caller, shared, .. } = ctx.clone();
+        let membership = Self::without_voter(rt, log, caller, shared, init.local, init.limits);
+        membership.follower.start_voter(init.raft_log)?;
         Ok(membership)
+    }
+
+    fn without_voter(
+        rt: Rt,
+        log: Rc<Log>,
+        caller: Rc<dyn Caller>,
+        shared: Rc<Shared>,
+        local: Rc<LocalStore>,
+        limits: PlanLimits,
+    ) -> Rc<Self> {
+        let env = Rc::new(Env { rt, caller, shared, lifecycle: Lifecycle::default() });
+        let process = Process::new(env.clone());
+        let group = RaftGroup::new(env.clone());
+        let leader = Leader::new(env.clone(), group.clone(), limits);
+        let proposer = Proposer::new(env.clone(), group.clone(), leader.clone());
+        let follower = MapFollower::new(
+            env.clone(),
+            log.clone(),
+            local.clone(),
+            process.clone(),
+            group.clone(),
+            leader.clone(),
+            proposer.clone(),
+        );
+        let backfills = Backfills::new(env.clone(), group.clone());
+        let outdates = Outdates::new(env.clone(), proposer.clone(), follower.clone());
+        Rc::new(Self {
+            log,
+            local,
+            reporting: RefCell::default(),
+            env,
+            process,
+            group,
+            leader,
+            proposer,
+            follower,
+            backfills,
+            outdates,
+        })
     }
 
     /// Joins the cluster as a new incarnation, and then keeps `shards` in step with the map.
     /// Call it right after [`Membership::new`], so that they miss no map.
     pub fn start(self: &Rc<Self>, shards: Rc<dyn LocalShards>) {
-        let previous = self.shards.replace(Some(shards));
-        assert!(previous.is_none(), "the membership service starts once");
+        self.process.attach(shards);
         let this = self.clone();
-        self.rt.spawn(async move { this.run().await });
+        self.env.rt.spawn(async move { this.run().await });
     }
 
     /// Waits until the map shows this incarnation.
     pub async fn joined(&self) {
-        loop {
-            let changed = self.changed.notified();
-            if self.lifecycle.has_joined() {
-                return;
-            }
-            changed.await;
-        }
+        self.process.wait_for(|| self.has_joined().then_some(())).await;
     }
 
     /// Whether the map shows this incarnation.
     pub fn has_joined(&self) -> bool {
-        self.lifecycle.has_joined()
+        self.env.lifecycle.has_joined()
     }
 
     /// Waits until this process must exit, and returns the reason. The caller should restart it
     /// unless [`Membership::is_removed`].
     pub async fn wait_for_exit(&self) -> String {
-        loop {
-            let changed = self.changed.notified();
-            if let Some(why) = self.lifecycle.exit_reason() {
-                return why;
-            }
-            changed.await;
-        }
+        self.process.wait_for(|| self.env.lifecycle.exit_reason()).await
     }
 
     /// Whether the cluster refuses this node with its current log. The operator must then
     /// intervene.
     pub fn is_removed(&self) -> bool {
-        self.lifecycle.is_removed()
-    }
-
-    fn is_running(&self) -> bool {
-        self.lifecycle.is_running()
-    }
-
-    /// Exits without a restart: no process can serve with this log.
-    fn exit_permanently(&self, why: String) {
-        self.lifecycle.remove(why.clone());
-        self.request_exit(why);
+        self.env.lifecycle.is_removed()
     }
 
     /// Ends the lease and makes this process exit, so that it can restart as a new incarnation.
     pub fn request_exit(&self, why: String) {
-        if !self.has_requested_down.get() {
-            tracing::warn!(why, "this process must exit");
-        }
-        drop(self.end_lease());
-        self.lifecycle.request_exit(why);
-        self.changed.notify_all();
+        self.process.request_exit(why);
     }
 
     /// Stops the service, ends the lease and shuts the voter down.
     pub fn stop(&self) {
-        self.lifecycle.stop();
-        drop(self.end_lease());
-        if let Some(voter) = &*self.voter.borrow() {
+        self.process.stop();
+        if let Some(voter) = &self.group.voter() {
             voter.consensus.shutdown();
         }
     }
 
     /// The current leader, if known.
     pub fn leader(&self) -> Option<NodeId> {
-        let known = self.current_voter().and_then(|voter| voter.leader_node(&self.shared.map()));
-        // A voter whose log has stalled learns of no election.
-        known.filter(|_| self.local_health().log_stalled_s == 0).or(self.leader.get())
-    }
-
-    /// This node's voter, unless the map has dropped it. Such a voter receives no more messages.
-    fn current_voter(&self) -> Option<Rc<Voter>> {
-        let map = self.shared.map();
-        self.voter.borrow().clone().filter(|voter| !map.is_former_voter(voter.consensus.number().0))
+        self.group.leader()
     }
 
     /// The Raft term as this node knows it, or 0 if it is not a voter.
     pub fn term(&self) -> u64 {
-        self.current_voter().map_or(0, |voter| voter.consensus.term())
+        self.group.current_voter().map_or(0, |voter| voter.consensus.term())
     }
 
     /// The Raft voters as this node knows them. Empty if it is not a voter. During a change they
     /// include those being replaced, because a majority of those is still needed too.
     pub fn raft_voters(&self) -> Vec<u64> {
-        let Some(voter) = self.current_voter() else { return Vec::new() };
+        let Some(voter) = self.group.current_voter() else { return Vec::new() };
         let status = voter.consensus.status();
         status.voters.union(&status.voters_outgoing).map(|number| number.0).collect()
     }
 
     /// Checkpoints the Raft stream. Returns `None` if this node is not a voter.
     pub fn checkpoint_raft_log(&self) -> Option<raft::storage::WriteFuture> {
-        self.voter.borrow().as_ref().map(|voter| voter.store.checkpoint_now())
+        self.group.voter().map(|voter| voter.store.checkpoint_now())
     }
 
     /// The node's local state.
     pub const fn local(&self) -> &Rc<LocalStore> {
         &self.local
-    }
-
-    /// Installs `map` if it is newer than the current one, and acts on it.
-    fn install_map(self: &Rc<Self>, map: ClusterMap) {
-        let before = self.shared.map();
-        if map.epoch <= before.epoch {
-            return;
-        }
-        self.history.borrow_mut().changed(&before, &map);
-        let entry = map.node(self.shared.node).cloned();
-        self.caller.set_rails(&map.rails());
-        self.shared.set_map(map);
-        self.local.persist_map(&self.shared.map());
-        self.update_voter();
-        let moves_replicas = self.lifecycle.has_joined() && self.stays_member(entry);
-        self.publish(ViewChange { map: true, moves_replicas, ..ViewChange::default() });
-    }
-
-    /// Returns true if this process is active in the new map, and otherwise makes it exit.
-    fn stays_member(self: &Rc<Self>, entry: Option<NodeEntry>) -> bool {
-        if self.leading_voter().is_ok() {
-            self.broadcast_epoch();
-        }
-        match entry {
-            Some(node) if node.damaged || node.has_left() => {
-                self.exit_permanently(NODE_REMOVED.to_owned());
-            }
-            Some(node) if node.is_active() && node.incarnation == self.shared.incarnation.0 => {
-                return true;
-            }
-            _ => self.exit_as_marked_down(),
-        }
-        false
     }
 }
 
@@ -347,8 +267,8 @@ impl Membership {
         tracing::error!(node = node.0, why, "a node's commit log has lost acknowledged records");
         if self.reporting.borrow_mut().insert(node) {
             let (this, why) = (self.clone(), why.to_owned());
-            self.rt.spawn(async move {
-                this.report_corruption(node, &why).await;
+            self.env.rt.spawn(async move {
+                this.follower.report_corruption(node, &why).await;
                 let was_reporting = this.reporting.borrow_mut().remove(&node);
                 assert!(was_reporting, "one task reports each corrupt log");
             });
@@ -358,20 +278,17 @@ impl Membership {
     /// Requests the promotion of a backfill target that has caught up.
     pub fn backfilled(&self, partition: PartitionId, config: ConfigNumber, node: NodeId) {
         let replica = FilledReplica { partition: partition.0, config: config.0, node: node.0 };
-        if self.backfilled.borrow_mut().insert(replica) {
-            self.changed.notify_all();
-        }
+        self.backfills.add(replica);
+    }
+
+    /// Has the cluster outdate the former replicas of a partition that this node serves.
+    pub fn outdate_former_replicas(&self, tenure: Tenure) {
+        self.outdates.request(tenure);
     }
 
     /// Requests a newer map, from `from` or from the leader.
-    pub fn refresh_map(self: &Rc<Self>, from: Option<NodeId>) {
-        let this = self.clone();
-        if !self.fetching.replace(true) {
-            self.rt.spawn(async move {
-                this.fetch_map(from).await;
-                this.fetching.set(false);
-            });
-        }
+    pub fn refresh_map(&self, from: Option<NodeId>) {
+        self.follower.refresh_map(from);
     }
 }
 

@@ -1,26 +1,20 @@
 //! Handlers for membership requests from other nodes, and for map requests from clients.
 
 use std::rc::Rc;
-use std::time::Duration;
 
-use bb_cluster::{Audience, Command, MapUpdate, NodeEntry, NodeState, Reconfigure};
+use bb_cluster::{Audience, Command, NodeEntry};
 use bb_consensus::VoterNumber;
-use bb_context::authorize::visible_user;
 use bb_proto::cluster::{
-    Filled, HandOver, Heartbeat, Lease as LeaseRequest, Propose, ProposeReply, RaftMessages,
+    Filled, Heartbeat, Lease as LeaseRequest, LeaseReply, Propose, ProposeReply, RaftMessages,
     Suspect,
 };
-use bb_proto::meta::{Done, GetMap, GetMapReply, decode, encode};
+use bb_proto::meta::{Done, decode, encode};
 use bb_proto::{Code, Failure, Kind, NodeId};
 use bb_runtime::boxed;
-use bb_transport::{Incoming, Peer, Response};
+use bb_transport::{Incoming, Response, Role};
 use futures_util::future::LocalBoxFuture;
 
-use super::raft::voter::Voter;
-use super::{Membership, ViewChange};
-
-/// How long a request for the map waits for the server's user database.
-const GROUP_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
+use crate::Membership;
 
 impl Membership {
     /// Handles a membership request.
@@ -35,7 +29,7 @@ impl Membership {
         boxed(|| async move {
             let body = request.body.as_slice();
             let reply = match request.header.kind {
-                Kind::GetMap => encode(&self.get_map(decode(body)?, &request.peer).await),
+                Kind::GetMap => encode(&self.follower.get_map(decode(body)?, &request.peer).await),
                 Kind::Events => encode(&self.events_for(decode(body)?, &request.peer).await?),
                 Kind::AdminPropose => encode(&self.handle_admin_propose(&request).await?),
                 Kind::Eject => encode(&self.handle_eject(&request).await?),
@@ -44,21 +38,21 @@ impl Membership {
                     encode(&Done {})
                 }
                 Kind::Propose => encode(&self.handle_propose(decode(body)?).await?),
-                Kind::Lease => encode(&self.grant_lease(decode::<LeaseRequest>(body)?).await?),
+                Kind::Lease => encode(&self.handle_lease(decode(body)?).await?),
                 Kind::Heartbeat => {
                     self.handle_heartbeat(decode(body)?)?;
                     encode(&Done {})
                 }
                 Kind::Suspect => {
-                    self.handle_suspect(&decode::<Suspect>(body)?)?;
+                    self.leader.handle_suspect(&decode::<Suspect>(body)?)?;
                     encode(&Done {})
                 }
                 Kind::Report => {
-                    self.handle_report(decode(body)?).await?;
+                    self.leader.handle_report(decode(body)?).await?;
                     encode(&Done {})
                 }
                 Kind::Filled => {
-                    self.handle_backfilled(decode::<Filled>(body)?.replicas)?;
+                    self.leader.handle_backfilled(decode::<Filled>(body)?.replicas)?;
                     encode(&Done {})
                 }
                 Kind::HandOver => {
@@ -71,76 +65,14 @@ impl Membership {
         })
     }
 
-    /// A failover must not depend on the user database. If that fails, an administrator therefore
-    /// gets the map of an ordinary user.
-    async fn audience(&self, peer: &Peer) -> Audience {
-        if self.shared.map().auto_prestage.is_empty() {
-            return Audience::Trusted;
-        }
-        match self.rt.timeout(GROUP_LOOKUP_TIMEOUT, visible_user(&self.shared, peer)).await {
-            Ok(Ok(None)) => Audience::Trusted,
-            _ => Audience::User,
-        }
-    }
-
-    async fn get_map(self: &Rc<Self>, request: GetMap, peer: &Peer) -> GetMapReply {
-        if let Some(voter) = &*self.voter.borrow() {
-            self.sync_from_raft(voter);
-        }
-        let audience = self.audience(peer).await;
-        let chunk_log2 = self.shared.chunk.encode();
-        // A node that has never started has a map without its annex. Other servers need both.
-        let own = self.shared.map().node(self.shared.node).map(NodeEntry::state);
-        if request.annex_epoch.is_some() && own == Some(NodeState::Joining) {
-            return GetMapReply { chunk_log2, ..GetMapReply::default() };
-        }
-        let mut reply =
-            GetMapReply { chunk_log2, ..self.map_update(request.epoch, request.deltas, audience) };
-        if request.epoch < self.shared.map().epoch {
-            reply.domains = self.local.domains().by_node;
-        }
-        self.with_annex(reply, request.annex_epoch, peer.role)
-    }
-
-    /// Installs the map and tick from this voter's applied state.
-    pub(super) fn sync_from_raft(self: &Rc<Self>, voter: &Voter) {
-        let tick = self.shared.tick();
-        let newer = {
-            let state = voter.replicated.state();
-            self.shared.set_tick(state.tick);
-            self.install_annex(&state.annex);
-            (state.map.epoch > self.shared.map().epoch).then(|| state.map.clone())
-        };
-        if let Some(map) = newer {
-            self.install_map(map);
-        } else if self.shared.tick() != tick {
-            self.publish(ViewChange::default());
-        }
-    }
-
-    /// Returns the update from `epoch` to the current map.
-    pub(super) fn map_update(&self, epoch: u64, deltas: bool, audience: Audience) -> GetMapReply {
-        let map = self.shared.map();
-        if !deltas {
-            let map =
-                if epoch >= map.epoch { Vec::new() } else { audience.view(&map).encode_map() };
-            return GetMapReply { map, ..GetMapReply::default() };
-        }
-        match self.history.borrow_mut().update(&map, epoch, audience) {
-            MapUpdate::Current => GetMapReply::default(),
-            MapUpdate::Delta(delta) => GetMapReply { delta, ..GetMapReply::default() },
-            MapUpdate::Whole(map) => GetMapReply { map, ..GetMapReply::default() },
-        }
-    }
-
     fn handle_raft(&self, messages: &RaftMessages) -> Result<(), Failure> {
-        if self.shared.map().is_former_voter(messages.from) {
+        if self.env.shared.map().is_former_voter(messages.from) {
             return Err(Failure::new(Code::Denied, "the sender is no longer a voter"));
         }
-        let voter = self.voter.borrow().clone();
+        let voter = self.group.voter();
         let Some(voter) = voter else { return Ok(()) };
         let from = VoterNumber(messages.from);
-        voter.moved.record(&self.shared.map(), from, &messages.address);
+        voter.moved.record(&self.env.shared.map(), from, &messages.address);
         for message in &messages.messages {
             if let Err(error) = voter.consensus.step(from, message) {
                 tracing::debug!(%error, from = messages.from, "dropped a Raft message");
@@ -150,27 +82,29 @@ impl Membership {
     }
 
     async fn handle_propose(self: &Rc<Self>, request: Propose) -> Result<ProposeReply, Failure> {
-        let voter = self.leading_voter()?;
+        let voter = self.group.leading_voter()?;
         // A command that cannot be decoded is rejected below, before it enters the log.
         if let Ok(command) = Command::decode_command(&request.command) {
-            self.check_lease_expired(&voter, &command)?;
+            self.leader.check_lease_expired(&voter, &command)?;
         }
-        let executed = match Self::propose_as_leader(&voter, request.command).await {
-            Err(failure) if failure.kind() == Code::NotLeader => return Err(self.not_leader()),
+        let executed = match voter.propose(request.command).await {
+            Err(failure) if failure.kind() == Code::NotLeader => {
+                return Err(self.group.not_leader());
+            }
             other => other?,
         };
-        self.sync_from_raft(&voter);
-        Ok(ProposeReply { epoch: self.shared.map().epoch, outcome: encode(&executed) })
+        self.follower.sync_from_raft(&voter);
+        Ok(ProposeReply { epoch: self.env.shared.map().epoch, outcome: encode(&executed) })
     }
 
     fn handle_heartbeat(self: &Rc<Self>, request: Heartbeat) -> Result<(), Failure> {
-        if self.shared.map().node(NodeId(request.from)).is_some_and(NodeEntry::has_left) {
+        if self.env.shared.map().node(NodeId(request.from)).is_some_and(NodeEntry::has_left) {
             return Err(Failure::new(Code::Denied, "the sender was ejected"));
         }
-        if request.epoch > self.shared.map().epoch {
-            self.refresh_map(Some(NodeId(request.from)));
+        if request.epoch > self.env.shared.map().epoch {
+            self.follower.refresh_map(Some(NodeId(request.from)));
         }
-        let me = (self.shared.node.0, self.shared.incarnation.0);
+        let me = (self.env.shared.node.0, self.env.shared.incarnation.0);
         if (request.node, request.incarnation) == me {
             Ok(())
         } else {
@@ -179,12 +113,22 @@ impl Membership {
         }
     }
 
-    fn handle_handover(self: &Rc<Self>, request: &HandOver) -> Result<(), Failure> {
-        let wanted: Reconfigure = decode(&request.reconfigure)?;
-        for change in wanted.changes {
-            let this = self.clone();
-            self.rt.spawn(async move { this.hand_over_one(change).await });
+    async fn handle_lease(
+        self: &Rc<Self>,
+        mut request: LeaseRequest,
+    ) -> Result<LeaseReply, Failure> {
+        let voter = self.group.leading_voter()?;
+        // Before the barrier, so that a slow Raft log does not look like a silent node.
+        let observations = std::mem::take(&mut request.observations);
+        self.leader.record_report(request.node, request.incarnation, observations);
+        if voter.consensus.read_barrier().await.is_err() {
+            return Err(self.group.not_leader());
         }
-        Ok(())
+        // No await from here on: the checks and the grant must be atomic.
+        self.follower.sync_from_raft(&voter);
+        let grant = self.leader.grant_lease(&voter, &request)?;
+        let update = self.follower.map_update(request.epoch, true, Audience::Trusted);
+        let map = Some(self.follower.with_annex(update, request.annex_epoch, Role::Server));
+        Ok(LeaseReply { map, ..grant })
     }
 }

@@ -1,6 +1,7 @@
 //! Handles the requests of a restore.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 use std::time::Duration;
 
 use bb_bfs::process_id::ProcessId;
@@ -16,6 +17,9 @@ use futures_util::future::{LocalBoxFuture, join_all};
 
 use super::record;
 use crate::Membership;
+use crate::env::Env;
+use crate::process::Process;
+use crate::raft::group::RaftGroup;
 use crate::raft::voter::Voter;
 
 /// A node that does not reply within this time is not a survivor.
@@ -34,96 +38,18 @@ impl Membership {
         bfs: &'a dyn Bfs,
         request: Incoming,
     ) -> LocalBoxFuture<'a, Result<Response, Failure>> {
+        let restore = Restore {
+            env: self.env.clone(),
+            process: self.process.clone(),
+            group: self.group.clone(),
+        };
         boxed(|| async move {
             Ok(Response::body(match request.header.kind {
-                Kind::QuorumSurvey => encode(&self.own_survey().await),
-                Kind::RestoreQuorum => encode(&self.restore(bfs, &decode(&request.body)?).await?),
+                Kind::QuorumSurvey => encode(&restore.own_survey().await),
+                Kind::RestoreQuorum => encode(&restore.run(bfs, &decode(&request.body)?).await?),
                 kind => return Err(Failure::unhandled(kind)),
             }))
         })
-    }
-
-    async fn restore(&self, bfs: &dyn Bfs, wanted: &RestoreQuorum) -> Result<RestorePlan, Failure> {
-        let surveys = self.survey_all().await;
-        let named = (wanted.confirmed || !wanted.lost.is_empty()).then_some(&wanted.lost[..]);
-        let (map, plan) = plan_restore(&surveys, named).map_err(|error| {
-            let passes =
-                matches!(error, RestoreError::LeaderExists(_) | RestoreError::InProgress(_));
-            Failure::new(if passes { Code::Busy } else { Code::Invalid }, error.to_string())
-        })?;
-        if wanted.confirmed {
-            // The founder waits for a lease of the current length. An earlier one may be longer.
-            let longest_ms = surveys.iter().map(|survey| survey.lease_ms).max().unwrap_or(0);
-            let current_ms = u64::from(map.lease_ms) + u64::from(map.drift_ms);
-            self.rt.sleep(Duration::from_millis(longest_ms.saturating_sub(current_ms))).await;
-        }
-        for &node in &plan.lost {
-            check_exited(bfs, &map, NodeId(node)).await?;
-        }
-        if wanted.confirmed {
-            let state = restored_state(map, &surveys, unix_ms(&self.rt))
-                .map_err(|error| Failure::new(Code::Invalid, error.to_string()))?;
-            record::publish(bfs, self.shared.process(), &state).await.map_err(
-                |error| match error {
-                    BfsError::Errno(libc::EEXIST) => {
-                        Failure::new(Code::Busy, "another restore is taking effect")
-                    }
-                    error => bfs_failure(&error),
-                },
-            )?;
-            tracing::warn!(?plan, "restored the Raft majority at an administrator's request");
-        }
-        Ok(plan)
-    }
-
-    /// Surveys the nodes of this node's map, and then those that only a newer map lists.
-    async fn survey_all(&self) -> Vec<QuorumSurvey> {
-        let mut surveys = vec![self.own_survey().await];
-        let mut asked = BTreeSet::new();
-        loop {
-            let newest = newest_survey(&surveys).map(|survey| ClusterMap::decode_map(&survey.map));
-            let Some(Ok(map)) = newest else { return surveys };
-            let nodes: BTreeMap<u32, &str> = (map.nodes.iter())
-                .filter(|node| !node.has_left() && surveys.iter().all(|s| s.node != node.id))
-                .filter(|node| asked.insert((node.id, node.address.clone())))
-                .map(|node| (node.id, node.address.as_str()))
-                .collect();
-            if nodes.is_empty() {
-                return surveys;
-            }
-            let replies = nodes.iter().map(|(node, address)| self.survey(*node, address));
-            surveys.extend(join_all(replies).await.into_iter().flatten());
-        }
-    }
-
-    async fn survey(&self, node: u32, address: &str) -> Option<QuorumSurvey> {
-        let request =
-            Outgoing::new(Kind::QuorumSurvey, ServiceClass::Control, SURVEY_TIMEOUT, Vec::new());
-        let reply = self.caller.call(&Address::from(address), request).await.ok()?;
-        // The address may belong to another node by now.
-        decode(&reply.body).ok().filter(|survey: &QuorumSurvey| survey.node == node)
-    }
-
-    async fn own_survey(&self) -> QuorumSurvey {
-        let replicas = match self.shards() {
-            Some(shards) => shards.replica_ends().await,
-            None => Vec::new(),
-        };
-        let map = self.shared.map();
-        let mut survey = QuorumSurvey {
-            node: self.shared.node.0,
-            address: self.shared.address.0.to_string(),
-            map: map.encode_map(),
-            annex: encode(&*self.shared.annex()),
-            committed_epoch: map.epoch,
-            has_leader: self.shared.lease.is_valid(map.epoch),
-            replicas,
-            ..QuorumSurvey::default()
-        };
-        if let Some(voter) = &*self.voter.borrow() {
-            add_raft_state(&mut survey, voter, &map);
-        }
-        survey
     }
 }
 
@@ -182,4 +108,96 @@ async fn check_exited(bfs: &dyn Bfs, map: &ClusterMap, node: NodeId) -> Result<(
 
 fn bfs_failure(error: &BfsError) -> Failure {
     Failure::new(Code::BfsUnavailable, format!("a restore needs the backing file system: {error}"))
+}
+
+/// Surveys the nodes, and publishes a restored map.
+struct Restore {
+    env: Rc<Env>,
+    process: Rc<Process>,
+    group: Rc<RaftGroup>,
+}
+
+impl Restore {
+    async fn run(&self, bfs: &dyn Bfs, wanted: &RestoreQuorum) -> Result<RestorePlan, Failure> {
+        let surveys = self.survey_all().await;
+        let named = (wanted.confirmed || !wanted.lost.is_empty()).then_some(&wanted.lost[..]);
+        let (map, plan) = plan_restore(&surveys, named).map_err(|error| {
+            let passes =
+                matches!(error, RestoreError::LeaderExists(_) | RestoreError::InProgress(_));
+            Failure::new(if passes { Code::Busy } else { Code::Invalid }, error.to_string())
+        })?;
+        if wanted.confirmed {
+            // The founder waits for a lease of the current length. An earlier one may be longer.
+            let longest_ms = surveys.iter().map(|survey| survey.lease_ms).max().unwrap_or(0);
+            let current_ms = u64::from(map.lease_ms) + u64::from(map.drift_ms);
+            self.env.rt.sleep(Duration::from_millis(longest_ms.saturating_sub(current_ms))).await;
+        }
+        for &node in &plan.lost {
+            check_exited(bfs, &map, NodeId(node)).await?;
+        }
+        if wanted.confirmed {
+            let state = restored_state(map, &surveys, unix_ms(&self.env.rt))
+                .map_err(|error| Failure::new(Code::Invalid, error.to_string()))?;
+            record::publish(bfs, self.env.shared.process(), &state).await.map_err(|error| {
+                match error {
+                    BfsError::Errno(libc::EEXIST) => {
+                        Failure::new(Code::Busy, "another restore is taking effect")
+                    }
+                    error => bfs_failure(&error),
+                }
+            })?;
+            tracing::warn!(?plan, "restored the Raft majority at an administrator's request");
+        }
+        Ok(plan)
+    }
+
+    /// Surveys the nodes of this node's map, and then those that only a newer map lists.
+    async fn survey_all(&self) -> Vec<QuorumSurvey> {
+        let mut surveys = vec![self.own_survey().await];
+        let mut asked = BTreeSet::new();
+        loop {
+            let newest = newest_survey(&surveys).map(|survey| ClusterMap::decode_map(&survey.map));
+            let Some(Ok(map)) = newest else { return surveys };
+            let nodes: BTreeMap<u32, &str> = (map.nodes.iter())
+                .filter(|node| !node.has_left() && surveys.iter().all(|s| s.node != node.id))
+                .filter(|node| asked.insert((node.id, node.address.clone())))
+                .map(|node| (node.id, node.address.as_str()))
+                .collect();
+            if nodes.is_empty() {
+                return surveys;
+            }
+            let replies = nodes.iter().map(|(node, address)| self.survey(*node, address));
+            surveys.extend(join_all(replies).await.into_iter().flatten());
+        }
+    }
+
+    async fn survey(&self, node: u32, address: &str) -> Option<QuorumSurvey> {
+        let request =
+            Outgoing::new(Kind::QuorumSurvey, ServiceClass::Control, SURVEY_TIMEOUT, Vec::new());
+        let reply = self.env.caller.call(&Address::from(address), request).await.ok()?;
+        // The address may belong to another node by now.
+        decode(&reply.body).ok().filter(|survey: &QuorumSurvey| survey.node == node)
+    }
+
+    async fn own_survey(&self) -> QuorumSurvey {
+        let replicas = match self.process.shards() {
+            Some(shards) => shards.replica_ends().await,
+            None => Vec::new(),
+        };
+        let map = self.env.shared.map();
+        let mut survey = QuorumSurvey {
+            node: self.env.shared.node.0,
+            address: self.env.shared.address.0.to_string(),
+            map: map.encode_map(),
+            annex: encode(&*self.env.shared.annex()),
+            committed_epoch: map.epoch,
+            has_leader: self.env.shared.lease.is_valid(map.epoch),
+            replicas,
+            ..QuorumSurvey::default()
+        };
+        if let Some(voter) = &self.group.voter() {
+            add_raft_state(&mut survey, voter, &map);
+        }
+        survey
+    }
 }

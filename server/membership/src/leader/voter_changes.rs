@@ -16,13 +16,25 @@ use std::time::Duration;
 use bb_cluster::{Change, Command, VoterChange, Voters};
 use bb_consensus::VoterNumber;
 
-use super::Membership;
-use super::raft::voter::Voter;
+use crate::leader::Leader;
+use crate::raft::voter::Voter;
 
 /// How long new voters may take to catch up.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
-impl Membership {
+fn voters_in_map(voter: &Voter) -> BTreeSet<VoterNumber> {
+    let state = voter.replicated.state();
+    let voters = state.map.nodes.iter().filter(|node| node.voter != 0);
+    voters.map(|node| VoterNumber(node.voter)).collect()
+}
+
+/// Whether the Raft group and the map have different voters.
+pub(super) fn is_changing_voters(voter: &Voter) -> bool {
+    let status = voter.consensus.status();
+    status.voters != voters_in_map(voter) || !status.voters_outgoing.is_empty()
+}
+
+impl Leader {
     /// Takes the next step towards the `planned` changes, or makes the Raft group match the map.
     pub(super) fn change_voters(
         self: &Rc<Self>,
@@ -47,7 +59,7 @@ impl Membership {
         let is_done = waiting.is_empty() && wanted == voter.consensus.status().voters;
         if !is_done && !wanted.is_empty() && !voter.changing.replace(true) {
             self.leading.borrow_mut().confirmed_voters = None;
-            self.rt.spawn(self.clone().change_raft_group(voter.clone(), term, wanted));
+            self.env.rt.spawn(self.clone().change_raft_group(voter.clone(), term, wanted));
         }
     }
 
@@ -58,7 +70,7 @@ impl Membership {
         wanted: BTreeSet<VoterNumber>,
     ) {
         let change = voter.consensus.change_voters(wanted.clone());
-        match self.rt.timeout(CHANGE_TIMEOUT, change).await {
+        match self.env.rt.timeout(CHANGE_TIMEOUT, change).await {
             Ok(Ok(())) => {
                 tracing::info!(?wanted, "changed the Raft voters");
                 if self.check_term(&voter, term).is_ok() {
@@ -75,16 +87,4 @@ impl Membership {
         let was_changing = voter.changing.replace(false);
         assert!(was_changing, "one change of voters runs at a time");
     }
-}
-
-fn voters_in_map(voter: &Voter) -> BTreeSet<VoterNumber> {
-    let state = voter.replicated.state();
-    let voters = state.map.nodes.iter().filter(|node| node.voter != 0);
-    voters.map(|node| VoterNumber(node.voter)).collect()
-}
-
-/// Whether the Raft group and the map have different voters.
-pub(super) fn is_changing_voters(voter: &Voter) -> bool {
-    let status = voter.consensus.status();
-    status.voters != voters_in_map(voter) || !status.voters_outgoing.is_empty()
 }
