@@ -91,8 +91,9 @@ impl ResidencyService {
             Kind::Prestage => self.prestage(job, partition).await,
             Kind::Purge => self.purge(job, partition, PurgeMode::Clean).await,
             Kind::PurgeDirty if job.request.with_mark => self.drop_marked(job, partition).await,
-            // Only a server of the previous release sends this.
-            Kind::PurgeDirty => self.purge(job, partition, PurgeMode::All).await,
+            Kind::PurgeDirty if Mutant::PurgeLaterWrites.is_active() => {
+                self.purge(job, partition, PurgeMode::All).await
+            }
             Kind::CountLost | Kind::PurgeLost => self.purge_lost(job, partition).await,
             _ => Err(Failure::new(Code::Invalid, "the operation does not apply to a region")),
         }

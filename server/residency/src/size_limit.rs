@@ -1,5 +1,5 @@
-//! Sync of a file that is larger than the backing file system allows. An older server may have
-//! accepted such a file. The sync writes the part that fits, and then fails.
+//! Sync of a file that is larger than the backing file system allows. The limit may have been
+//! different when the file was written. The sync writes the part that fits, and then fails.
 
 use bb_partition::file::record::FileRecord;
 use bb_proto::Failure;

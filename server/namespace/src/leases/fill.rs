@@ -99,7 +99,7 @@ impl Filler {
     }
 
     /// The fast path for contents: one call on the BFS, and one to the file's partition. It leaves
-    /// errors, and the files of older servers, to the general path.
+    /// errors to the general path.
     async fn fill_contents(
         &self,
         request: &Request,

@@ -95,8 +95,7 @@ impl Filler {
             return Ok(declined());
         }
         let op = OpOpen { flags: libc::O_RDONLY, ..OpOpen::default() };
-        let request =
-            Request { op: Some(NamespaceOp::Open(op)), knows_write_back: true, ..request.clone() };
+        let request = Request { op: Some(NamespaceOp::Open(op)), ..request.clone() };
         let place = Place { inode: node.number, name: Vec::new(), ..place.clone() };
         let operation =
             Operation { request: &request, access: &self.namespace.access, session: None };

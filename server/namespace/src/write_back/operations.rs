@@ -42,11 +42,6 @@ pub(super) struct InTree<'a> {
     pub earlier: Option<u64>,
 }
 
-fn needs_newer_client() -> Failure {
-    let why = "this directory is in a write-back tree, which needs a client of a newer release";
-    Failure::errno(libc::EOPNOTSUPP, why)
-}
-
 /// The places of an operation in one tree.
 pub(crate) struct Places {
     pub place: Place,
@@ -66,11 +61,6 @@ impl WriteBack {
         let Places { place, to, earlier } = places;
         let request = operation.request;
         let op = request.op.as_ref().ok_or_else(unsupported_operation)?;
-        let is_root = place.inode == ROOT && place.name.is_empty();
-        let only_sees_root = is_root && matches!(op, Op::Stat(_) | Op::Lookup(_));
-        if !request.knows_write_back && !only_sees_root && !place.view.tree.is_whole_namespace() {
-            return Err(needs_newer_client());
-        }
         let in_tree = InTree { access: operation.access, request, operation, place, to, earlier };
         if op.is_read_only() {
             Box::pin(in_tree.read(op)).await

@@ -77,7 +77,7 @@ impl WriteThrough {
         let caller = &intent.request.credentials;
         let unlink = async || match intent.links {
             Some(file) => self.ctx.bfs.remove_expected(caller, None, path, file.inode).await,
-            // An older server has logged the intent.
+            // An intent of version 1 has no link count.
             None => self.ctx.bfs.unlink(caller, path).await,
         };
         self.remove(op_id, intent, unlink).await

@@ -37,7 +37,6 @@ use std::time::Duration;
 
 use bb_proto::Commit;
 use bb_proto::engine::EngineStatus;
-use bb_proto::needs::Need;
 use bb_runtime::{Instant, boxed};
 use bb_transport::{Incoming, Role};
 use futures_util::future::LocalBoxFuture;
@@ -151,11 +150,7 @@ impl ResidencyService {
         let (engine, now, tick) = (&self.engine, self.ctx.rt.now(), self.ctx.shared.tick());
         let whole = cluster.as_ref().map(|all| engine.pressure.get().next(&all.usage, thresholds));
         engine.pressure.set(whole.unwrap_or_default());
-        let needs = match cluster {
-            Some(Report { detail, .. }) if detail.has_needs => detail.needs,
-            Some(Report { usage, .. }) => vec![Need { usage, ..Need::default() }],
-            None => Vec::new(),
-        };
+        let needs = cluster.map(|all| all.detail.needs).unwrap_or_default();
         engine.targets.update(&needs, now);
         let (map, partitions) = (self.ctx.shared.map(), self.partitions.all());
         for (target, need) in engine.targets.all().iter().zip(&needs) {

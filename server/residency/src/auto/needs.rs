@@ -13,15 +13,16 @@ use bb_proto::needs::{Levels, Need, NeedId, Store};
 use super::pressure::{Thresholds, WHOLE, part_of, scale, share};
 use super::usage::{Report, sum, width};
 
-/// The needs of the cluster, whose usage is `total`. `None` if a node is of the previous release,
-/// and does not report its levels.
-pub(super) fn find(map: &ClusterMap, reports: &[&Report], total: &Usage) -> Option<Vec<Need>> {
-    let nodes = reports.iter().map(|one| Some((&one.usage, one.detail.levels.as_ref()?)));
-    let nodes: Vec<Node<'_>> = nodes.collect::<Option<_>>()?;
+/// The needs of the cluster, whose usage is `total`.
+pub(super) fn find(map: &ClusterMap, reports: &[&Report], total: &Usage) -> Vec<Need> {
+    let nodes = reports.iter().filter_map(|one| Some((&one.usage, one.detail.levels.as_ref()?)));
+    let nodes: Vec<Node<'_>> = nodes.collect();
     let cluster = Cluster { map, reports, total, thresholds: Thresholds::of(&map.policy()) };
     let mut slices: BTreeMap<&str, Vec<Node<'_>>> = BTreeMap::new();
     for node in nodes.iter().filter(|(usage, _)| usage.capacity_bytes > 0) {
-        slices.entry(&map.node(NodeId(node.0.node))?.slice).or_default().push(*node);
+        if let Some(entry) = map.node(NodeId(node.0.node)) {
+            slices.entry(&entry.slice).or_default().push(*node);
+        }
     }
     let mut needs: Vec<Need> =
         slices.iter().filter_map(|(slice, nodes)| cluster.space(slice, nodes)).collect();
@@ -31,7 +32,7 @@ pub(super) fn find(map: &ClusterMap, reports: &[&Report], total: &Usage) -> Opti
         needs.extend(cluster.metadata(&nodes, store, false));
         needs.extend(cluster.metadata(&nodes, store, true));
     }
-    Some(needs)
+    needs
 }
 
 type Node<'a> = (&'a Usage, &'a Levels);
@@ -173,20 +174,20 @@ mod tests {
     }
 
     /// The shortages of two slices of three nodes, with 1+1.
-    fn shortages(reports: &[Report]) -> Option<Vec<Need>> {
+    fn shortages(reports: &[Report]) -> Vec<Need> {
         let slice = |id| if id > 3 { "b" } else { "a" }.to_owned();
         let node = |id| NodeEntry { id, slice: slice(id), ..NodeEntry::default() };
         let device = |node: u32| DeviceEntry { id: node * 10, node, ..DeviceEntry::default() };
         let (nodes, devices) = ((1..=6).map(node).collect(), (1..=6).map(device).collect());
         let map = ClusterMap { nodes, devices, data: 1, parity: 1, ..ClusterMap::default() };
         let total = sum(reports.iter().map(|one| &one.usage), 2);
-        let needs = find(&map, &Vec::from_iter(reports), &total)?;
-        Some(needs.into_iter().filter(|need| !need.id.is_dirty).collect())
+        let needs = find(&map, &Vec::from_iter(reports), &total);
+        needs.into_iter().filter(|need| !need.id.is_dirty).collect()
     }
 
     #[test]
     fn only_the_full_devices_of_a_short_slice_need_room() {
-        let needs = shortages(&reports([900, 900, 100, 1000, 500, 500])).unwrap();
+        let needs = shortages(&reports([900, 900, 100, 1000, 500, 500]));
         let [need] = &needs[..] else { panic!("{needs:?}") };
         assert_eq!((&*need.id.slice, &need.devices[..]), ("a", &[10, 20][..]));
         // The data of slice b is not examined yet, and must not increase the amount.
@@ -200,9 +201,7 @@ mod tests {
         let mut reports = reports([100; 6]);
         reports[1].detail.levels.as_mut().unwrap().partitions_ppm = WHOLE;
         reports[4].detail.levels.as_mut().unwrap().block_tables_ppm = WHOLE;
-        let places = shortages(&reports).unwrap().into_iter().map(|n| (n.nodes, n.devices));
+        let places = shortages(&reports).into_iter().map(|n| (n.nodes, n.devices));
         assert_eq!(Vec::from_iter(places), [(vec![2], vec![]), (vec![], vec![50])]);
-        reports[0].detail.levels = None;
-        assert_eq!(shortages(&reports), None);
     }
 }

@@ -253,8 +253,7 @@ impl ResidencyService {
                 total.bottleneck_free_ppm.min(bottleneck(shares, width(&map)));
         }
         let needs = super::needs::find(&map, &reports, &total);
-        let (has_needs, needs) = (needs.is_some(), needs.unwrap_or_default());
-        let detail = UsageDetail { levels: None, needs, has_needs };
+        let detail = UsageDetail { levels: None, needs, has_needs: true };
         Ok(Response::body(Report { usage: total, detail }.encode()))
     }
 }

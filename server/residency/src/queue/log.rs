@@ -24,7 +24,7 @@ pub(super) async fn enqueue(job: &FileJob) -> Result<(), Failure> {
         range: job.range,
         is_prestage: job.residency == Kind::Prestage,
         refresh: job.refresh,
-        // A server of the previous release would discard again.
+        // The discard has ended, so only an ordinary transfer is left.
         force: if job.force == Force::Backing { Force::Stop } else { job.force },
         owner: job.owner,
         payer: job.requester.borrow().as_ref().map(|requester| requester.payer),

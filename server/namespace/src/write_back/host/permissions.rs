@@ -243,8 +243,8 @@ impl Hosted {
         Ok(found)
     }
 
-    /// An earlier release, or a server with other mount options, may have accepted an attribute that
-    /// the BFS refuses. A forced end then saves the file without it.
+    /// The BFS may refuse a stored attribute, for example if a server with other mount options has
+    /// accepted it. A forced end then saves the file without it.
     pub(super) fn skip_refused_xattr(&self, name: &[u8], failure: Failure) -> Result<(), Failure> {
         let name = name.escape_ascii();
         let is_refused = matches!(failure.errno, libc::EOPNOTSUPP | libc::E2BIG | libc::ERANGE);
