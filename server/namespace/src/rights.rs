@@ -61,8 +61,7 @@ impl FileAccess {
             access = access.with(Rights::KEEP_SET_ID).with(Rights::DEFERRED_WRITE);
         }
         let asks = if access.allows(Rights::WRITE) { request.claims } else { request.claims_reads };
-        let claims = asks && op.reopen.is_none() && self.ctx.shared.map().has_format_19();
-        if claims { access.with(Rights::CLAIM) } else { access }
+        if asks && op.reopen.is_none() { access.with(Rights::CLAIM) } else { access }
     }
 
     /// Decides the rights for an open that the BFS has permitted. Clears the file's setuid and

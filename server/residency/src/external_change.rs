@@ -83,7 +83,7 @@ impl ResidencyService {
             }
             (true, Force::Buffer) => {
                 // An emptied file has lost the clean data too, so the buffer has its only copy.
-                if stamp.size == 0 && self.ctx.shared.map().has_format_21() {
+                if stamp.size == 0 {
                     self.files.mark_regions(job.fid, &record, true).await?;
                 }
                 self.purge_clean(job, &record, Range::ALL).await?;

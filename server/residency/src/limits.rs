@@ -75,14 +75,13 @@ impl ResidencyService {
         of_bfs.map(|limit| (limit.rate, limit.subject.scope())).collect()
     }
 
-    /// The requester of a client's operation. Before format 12, the queue could not store it.
+    /// The requester of a client's transfer.
     pub(super) async fn requester(
         &self,
         request: &Incoming,
         message: &FileOperation,
     ) -> Option<Requester> {
-        let is_transfer = matches!(message.residency(), Kind::Sync | Kind::Prestage);
-        if !is_transfer || !self.ctx.shared.map().has_format_12() {
+        if !matches!(message.residency(), Kind::Sync | Kind::Prestage) {
             return None;
         }
         let payer = Box::pin(self.limits.throttle.file_payer(request)).await;

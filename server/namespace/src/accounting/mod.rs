@@ -30,7 +30,7 @@ use bb_context::usage_table::{Millis, ROW_BYTES, Selection, Table};
 use bb_partition::session::{SessionChange, SessionMutation, UsageRecord};
 use bb_partition::{Mutation, Partition};
 
-/// Rows in each of a shard's tables in memory, and in that of a partition.
+/// Rows in a shard's table of hosts, and in a partition's table of jobs.
 const ROWS_MAX: usize = 8_192;
 /// The tables of a shard's replicas take this part of its metadata budget, up to a number of rows.
 const BUDGET_DIVISOR: u64 = 16;
@@ -49,8 +49,6 @@ pub struct Ledger {
     shared: Rc<Shared>,
     replicated_rows_max: u64,
     started: Instant,
-    /// The rows of jobs from before format 12 was enabled.
-    steps: RefCell<Table>,
     hosts: RefCell<Table>,
     recent_jobs: RefCell<Recent>,
     recent_hosts: RefCell<Recent>,
@@ -68,7 +66,6 @@ impl Ledger {
             shared,
             replicated_rows_max: (metadata_bytes_max / BUDGET_DIVISOR / ROW_BYTES)
                 .min(REPLICATED_ROWS_MAX),
-            steps: RefCell::default(),
             hosts: RefCell::default(),
             recent_jobs: RefCell::default(),
             recent_hosts: RefCell::default(),
@@ -141,10 +138,6 @@ impl Ledger {
         *latest = report.number.max(*latest);
         let (now, mut timings, mut of_jobs) =
             (self.rt.now(), report.timings.into_iter(), Vec::new());
-        let add = |table: &RefCell<Table>, account, usage: &Usage| {
-            table.borrow_mut().add(account, usage, millis(now));
-            table.borrow_mut().shrink_to(ROWS_MAX);
-        };
         for Row { account, usage } in report.rows {
             let uid = authorize::charged_user(open.owner, account.uid);
             let job = clipped(&account.job, JOB_BYTES_MAX).to_owned();
@@ -158,14 +151,12 @@ impl Ledger {
                 let host = clipped(&open.host, HOST_BYTES_MAX).to_owned();
                 let host = Account { uid, host, ..Account::default() };
                 self.recent_hosts.borrow_mut().add(host.clone(), &counters, now);
-                add(&self.hosts, host, &usage);
+                let mut hosts = self.hosts.borrow_mut();
+                hosts.add(host, &usage, millis(now));
+                hosts.shrink_to(ROWS_MAX);
             }
-            match job.map(|job| Account { step: account.step, ..job }) {
-                Some(account) if self.shared.map().has_format_12() => {
-                    of_jobs.push(Row { account, usage });
-                }
-                Some(account) if is_new => add(&self.steps, account, &usage),
-                _ => {}
+            if let Some(job) = job {
+                of_jobs.push(Row { account: Account { step: account.step, ..job }, usage });
             }
         }
         // The sum also bounds the size of each row.
@@ -204,14 +195,10 @@ impl Ledger {
                 is_restricted: uid.is_some(),
                 ..UsagePage::default()
             };
-            let table = if query.by_host { self.hosts.borrow() } else { self.steps.borrow() };
-            add_table(
-                &mut page,
-                &mut rows,
-                &table,
-                Selection { query, uid, keep_from: Millis::MIN, now },
-            );
-            if !query.by_host && shared.map().has_format_12() {
+            if query.by_host {
+                let which = Selection { query, uid, keep_from: Millis::MIN, now };
+                add_table(&mut page, &mut rows, &self.hosts.borrow(), which);
+            } else {
                 let UsageRecord { now_ms: now, keep_from_ms: keep_from, .. } = self.empty_record();
                 // Without a lease, another node may be reporting the same partitions.
                 let has_lease = shared.lease.is_valid(shared.map().epoch);

@@ -8,12 +8,11 @@ fn report(number: u64, uid: u32, job: &str) -> UsageDelta {
     UsageDelta { number, rows: vec![Row { account, usage }], timings: Vec::new() }
 }
 
-/// The user, the job or host, and the bytes written, of each row.
+/// The user, the host, and the bytes written, of each row.
 fn rows(table: &RefCell<Table>) -> Vec<(u32, String, u64)> {
     let (table, all) = (table.borrow(), AccountingQuery::default());
     let rows = table.select(Selection { query: &all, uid: None, keep_from: Millis::MIN, now: 0 });
-    rows.map(|Row { account: of, usage }| (of.uid, of.job + &of.host, usage.written_bytes))
-        .collect()
+    rows.map(|Row { account: of, usage }| (of.uid, of.host, usage.written_bytes)).collect()
 }
 
 fn ledger(rt: Rt) -> Ledger {
@@ -34,7 +33,6 @@ fn a_repeated_report_counts_once() {
     ledger.count(SessionId(1), &session(None), report(1, 7, "j"));
     ledger.count(SessionId(1), &session(None), report(2, 7, ""));
     ledger.count(SessionId(2), &session(None), report(1, 7, "j"));
-    assert_eq!(rows(&ledger.steps), [(7, "j".to_owned(), 20)]);
     assert_eq!(rows(&ledger.hosts), [(7, "n1".to_owned(), 30)]);
 }
 
@@ -42,9 +40,13 @@ fn a_repeated_report_counts_once() {
 fn only_root_can_charge_another_user() {
     let executor = Executor::simulated(1);
     let ledger = ledger(executor.rt());
-    ledger.count(SessionId(1), &session(Some(0)), report(1, 7, "j"));
-    ledger.count(SessionId(2), &session(Some(8)), report(1, 7, &"j".repeat(999)));
-    assert_eq!(rows(&ledger.steps), [(7, "j".to_owned(), 10), (8, "j".repeat(JOB_BYTES_MAX), 10)]);
+    let charged = |owner: u32, job: &str| {
+        let mut rows =
+            ledger.count(SessionId(owner.into()), &session(Some(owner)), report(1, 7, job));
+        rows.pop().map(|row| (row.account.uid, row.account.job))
+    };
+    assert_eq!(charged(0, "j"), Some((7, "j".to_owned())));
+    assert_eq!(charged(8, &"j".repeat(999)), Some((8, "j".repeat(JOB_BYTES_MAX))));
 }
 
 #[test]

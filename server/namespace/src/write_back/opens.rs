@@ -211,11 +211,6 @@ impl InTree<'_> {
         if !place.is_anchored || !place.name.is_empty() {
             return Err(needs_directory_handle());
         }
-        // A replica of an earlier release would refuse the first link. Formats 16 to 18 came together.
-        if !self.access.ctx.shared.annex().has_format_16 {
-            let why = "O_TMPFILE in a write-back tree needs this release on all servers";
-            return Err(Failure::errno(libc::EOPNOTSUPP, why));
-        }
         let plan = async || {
             let mut plan =
                 place.view.plan_temporary(caller, &place.node(caller).await?, op.mode)?;

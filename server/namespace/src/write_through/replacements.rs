@@ -206,9 +206,6 @@ impl WriteThrough {
     }
 
     async fn set_retained(&self, victim: Victim, is_retained: bool, path: Vec<u8>) {
-        if !self.ctx.shared.map().has_format_21() {
-            return;
-        }
         let fid = victim.fid;
         let message =
             FileRetain { fid: fid.into(), owner: is_retained.then_some(victim.owner), path };

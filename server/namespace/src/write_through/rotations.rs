@@ -73,8 +73,7 @@ impl WriteThrough {
 
     /// Notes that the BFS has lost the contents of the file at `path`, which belonged to `uid`.
     pub(super) async fn note_rotation(self: &Rc<Self>, uid: u32, path: &[u8]) {
-        let shared = &self.ctx.shared;
-        if shared.annex().sync_age_seconds() < 0 || !shared.map().has_format_21() {
+        if self.ctx.shared.annex().sync_age_seconds() < 0 {
             return;
         }
         // The caller's next request may remove the directory.

@@ -195,12 +195,6 @@ impl Hosted {
         if number == ROOT {
             return Err(root_is_missing());
         }
-        if !self.view.trees.ctx.shared.annex().has_format_16 {
-            return Err(Failure::errno(
-                libc::EOPNOTSUPP,
-                "the file needs a new backing file; all servers must first run this release",
-            ));
-        }
         if !self.spots(&self.view.survey(), number).await?.is_empty() {
             self.import_permissions(number).await?;
         }

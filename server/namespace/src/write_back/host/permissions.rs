@@ -83,10 +83,8 @@ impl Hosted {
     pub(super) async fn apply(&self, number: u64, widens: Option<u32>) -> Result<bool, Failure> {
         let mut found = self.import_permissions(number).await?;
         let inode = self.live_inode(number)?;
-        // During an upgrade, the pass may run on an older server, which never sets `widens`.
         let may_widen = !inode.is_directory()
             || widens == Some(inode.version)
-            || !self.view.trees.ctx.shared.annex().has_format_16
             || Mutant::WidenEarly.is_active();
         let limit = if may_widen { Limit::None } else { Limit::NoWider };
         let mut backing = self.backing(number)?;

@@ -105,9 +105,8 @@ const fn admits(directory: &Inode, file: &Inode) -> bool {
 impl Round<'_> {
     pub async fn build(&self) -> Result<(), Failure> {
         let ctx = &self.view.trees.ctx;
-        // An older server would not find a file in a subtree. A server without privileges could not
-        // search every subtree.
-        if self.agenda.number > 0 || !ctx.shared.annex().has_format_16 || ctx.bfs.is_single_user() {
+        // A server without privileges could not search every subtree.
+        if self.agenda.number > 0 || ctx.bfs.is_single_user() {
             return Ok(());
         }
         let mut new = Box::pin(self.find_new_directories()).await?;
