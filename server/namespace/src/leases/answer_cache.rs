@@ -1,12 +1,12 @@
 //! Stores encoded answers up to a number of bytes, and evicts the least recently used.
 
-use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bb_proto::lease::Answer;
 use bb_proto::meta::{decode, encode};
+use lru::LruCache;
 
-/// The memory of an entry in both maps and in the allocator, without its bytes.
+/// The memory of an entry in the table and in the allocator, without its bytes.
 const ENTRY_BYTES: usize = 256;
 
 /// An answer and the payload of its reply.
@@ -15,7 +15,6 @@ pub(super) type Filled = (Answer, Rc<[u8]>);
 struct Entry {
     answer: Box<[u8]>,
     contents: Rc<[u8]>,
-    used: u64,
 }
 
 impl Entry {
@@ -24,18 +23,15 @@ impl Entry {
     }
 }
 
-#[derive(Default)]
 pub(super) struct AnswerCache {
-    entries: BTreeMap<Rc<[u8]>, Entry>,
-    by_use: BTreeMap<u64, Rc<[u8]>>,
-    clock: u64,
+    entries: LruCache<Box<[u8]>, Entry>,
     bytes: u64,
     bytes_max: u64,
 }
 
 impl AnswerCache {
     pub fn new(bytes_max: u64) -> Self {
-        Self { bytes_max, ..Self::default() }
+        Self { entries: LruCache::unbounded(), bytes: 0, bytes_max }
     }
 
     pub const fn bytes(&self) -> u64 {
@@ -43,34 +39,20 @@ impl AnswerCache {
     }
 
     pub fn get(&mut self, query: &[u8]) -> Option<Filled> {
-        let entry = self.entries.get_mut(query)?;
-        let query = self.by_use.remove(&entry.used)?;
-        self.clock += 1;
-        entry.used = self.clock;
-        self.by_use.insert(self.clock, query);
+        let entry = self.entries.get(query)?;
         Some((decode(&entry.answer).ok()?, entry.contents.clone()))
     }
 
     pub fn insert(&mut self, query: &[u8], (answer, contents): &Filled) {
-        self.remove(query);
-        self.clock += 1;
-        let entry =
-            Entry { answer: encode(answer).into(), contents: contents.clone(), used: self.clock };
+        let entry = Entry { answer: encode(answer).into(), contents: contents.clone() };
         self.bytes += entry.bytes(query);
-        let query: Rc<[u8]> = query.into();
-        self.by_use.insert(self.clock, query.clone());
-        self.entries.insert(query, entry);
-        while self.bytes > self.bytes_max
-            && let Some((_, oldest)) = self.by_use.pop_first()
-        {
-            self.remove(&oldest);
+        if let Some(replaced) = self.entries.put(query.into(), entry) {
+            self.bytes -= replaced.bytes(query);
         }
-    }
-
-    fn remove(&mut self, query: &[u8]) {
-        if let Some(entry) = self.entries.remove(query) {
-            self.by_use.remove(&entry.used);
-            self.bytes -= entry.bytes(query);
+        while self.bytes > self.bytes_max
+            && let Some((query, oldest)) = self.entries.pop_lru()
+        {
+            self.bytes -= oldest.bytes(&query);
         }
     }
 }
@@ -89,6 +71,7 @@ mod tests {
         }
         assert!(cache.get(&0_u32.to_le_bytes()).is_none());
         assert_eq!(cache.get(&48_000_u32.to_le_bytes()), Some(filled));
-        assert_eq!(cache.entries.len(), cache.by_use.len());
+        let bytes: u64 = cache.entries.iter().map(|(query, entry)| entry.bytes(query)).sum();
+        assert_eq!(cache.bytes(), bytes);
     }
 }
