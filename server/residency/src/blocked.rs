@@ -44,7 +44,7 @@ impl ResidencyService {
             || job.partition.state().files.get(job.fid).is_some_and(|record| {
                 let rare = record.rare();
                 rare.truncating.is_some()
-                    || rare.sync.is_some_and(|it| it.process != self.process())
+                    || rare.sync.is_some_and(|it| it.process != self.ctx.shared.process())
             })
     }
 

@@ -63,7 +63,7 @@ impl ResidencyService {
         // An out-of-band change can be anywhere in the file.
         let is_purge = job.residency == Kind::PurgeDirty;
         let range = if is_purge { job.range } else { Range::ALL };
-        let record = self.record(job)?;
+        let record = job.record()?;
         let regions = self.unsynced(job.fid, record.regions().collect()).await?.regions;
         if regions.is_empty() && record.size == record.stamp.size && !record.rare().conflict {
             return Ok(turn);
@@ -109,8 +109,8 @@ impl ResidencyService {
         regions: &[RegionIndex],
     ) -> Result<(), Failure> {
         let _lock = self.files.lock(job.fid).await;
-        let found = self.stat(&self.quiescent_record(job)?).await?;
-        let (record, stamp) = (self.quiescent_record(job)?, stamp_of(&found));
+        let found = self.stat(&job.quiescent_record()?).await?;
+        let (record, stamp) = (job.quiescent_record()?, stamp_of(&found));
         if record.rare().conflict || compare(&record, stamp, found.ctime_ns) == Comparison::Changed
         {
             if job.residency != Kind::PurgeDirty {
@@ -122,7 +122,7 @@ impl ResidencyService {
         {
             return Ok(());
         }
-        let all = self.record(job)?.regions().collect();
+        let all = job.record()?.regions().collect();
         if self.unsynced(job.fid, all).await?.bytes == 0 {
             self.files.reset_size(&job.partition, job.tenure, job.fid, stamp.size).await?;
         } else {

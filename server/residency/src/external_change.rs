@@ -20,8 +20,8 @@ impl ResidencyService {
         &self,
         job: &Rc<FileJob>,
     ) -> Result<Option<Attributes>, Failure> {
-        let found = self.stat(&self.quiescent_record(job)?).await?;
-        let record = self.quiescent_record(job)?;
+        let found = self.stat(&job.quiescent_record()?).await?;
+        let record = job.quiescent_record()?;
         if compare(&record, stamp_of(&found), found.ctime_ns) == Comparison::Same
             && !record.rare().conflict
         {
@@ -30,7 +30,7 @@ impl ResidencyService {
         if !self.resolve_external_change(job).await? {
             return Ok(None);
         }
-        self.stat(&self.record(job)?).await.map(Some)
+        self.stat(&job.record()?).await.map(Some)
     }
 
     /// Compares the file on the BFS with its BFS stamp. If it may have changed, its clean data is
@@ -38,11 +38,11 @@ impl ResidencyService {
     /// [`Force::Buffer`] resolves.
     /// Returns false if nothing is left to sync.
     pub(super) async fn resolve_external_change(&self, job: &Rc<FileJob>) -> Result<bool, Failure> {
-        let record = self.quiescent_record(job)?;
+        let record = job.quiescent_record()?;
         let found = self.stat(&record).await?;
         let mut stamp = stamp_of(&found);
         // Another node may have served the partition and synced the file during the stat.
-        let record = self.quiescent_record(job)?;
+        let record = job.quiescent_record()?;
         let comparison = compare(&record, stamp, found.ctime_ns);
         if comparison == Comparison::Same && !record.rare().conflict
             || Mutant::IgnoreGuard.is_active()
@@ -69,7 +69,7 @@ impl ResidencyService {
                 self.purge_clean(job, &record, Range::ALL).await?;
                 job.change_file(FileChange::Rebase { stamp }).await?;
                 // A client may have written since the dirty data was counted.
-                self.files.raise_to_regions(&job.partition, job.fid, &self.record(job)?).await?;
+                self.files.raise_to_regions(&job.partition, job.fid, &job.record()?).await?;
                 Ok(false)
             }
             // `Backing` was applied before the request was acknowledged. This conflict is newer.
@@ -89,7 +89,7 @@ impl ResidencyService {
                 self.purge_clean(job, &record, Range::ALL).await?;
                 if stamp.size > record.size {
                     // Remove the data that was written out of band beyond the buffered file's end.
-                    let (bfs, bfs_handle) = (&*self.ctx.bfs, self.bfs_handle(&record));
+                    let (bfs, bfs_handle) = (&*self.ctx.bfs, self.files.bfs_handle(&record.key));
                     let truncated = bfs.truncate(&bfs_handle, record.size).await;
                     error::confirm(bfs, truncated, "truncate").await?;
                     stamp = stamp_of(&self.stat(&record).await?);

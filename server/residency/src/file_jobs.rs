@@ -16,7 +16,7 @@ use bb_runtime::sync::Notify;
 
 pub(super) use bb_partition::file::queued::Force;
 use bb_partition::file::queued::QueuedOperation;
-use bb_partition::file::record::HandleKey;
+use bb_partition::file::record::{FileRecord, HandleKey};
 use bb_partition::file::{FileChange, FileMutation, FileOutcome, FileRejection};
 use bb_partition::region::mutation::Range;
 use bb_partition::{Mutation, Partition};
@@ -152,6 +152,36 @@ impl FileJob {
     /// Sets a requester whose job is known only by its hash.
     pub(super) fn charge_to(&self, payer: Option<Payer>) {
         self.requester.replace(payer.map(|payer| Requester { payer, ..Requester::default() }));
+    }
+
+    /// Returns the file's record, within the job's tenure.
+    pub(super) fn record(&self) -> Result<FileRecord, Failure> {
+        if self.tenure.is_none() || self.partition.tenure() != self.tenure {
+            // The primary role has moved. The client restarts the operation on the new primary.
+            return Err(Failure::new(
+                Code::Fenced,
+                "the primary of the file's partition changed during the operation; start it again",
+            ));
+        }
+        let record = self.partition.file(self.fid).filter(|record| !record.rare().dropping);
+        record.ok_or_else(|| {
+            Failure::new(
+                Code::StaleFile,
+                "the server has no record of the file; it may have been deleted",
+            )
+        })
+    }
+
+    /// Returns the file's record, or `Busy` if a truncate or another sync is in progress.
+    pub(super) fn quiescent_record(&self) -> Result<FileRecord, Failure> {
+        let record = self.record()?;
+        if record.rare().truncating.is_some() {
+            return Err(Failure::new(Code::Busy, "a truncate of the file is in progress"));
+        }
+        if record.rare().sync.is_some_and(|sync| sync.op != self.op) {
+            return Err(Failure::new(Code::Busy, "another sync of the file is in progress"));
+        }
+        Ok(record)
     }
 
     /// Logs a change of the file's record, within the job's tenure.

@@ -22,8 +22,9 @@ use super::file_jobs::{FileJob, Force, Origin, Turn};
 use super::queue::Runner;
 use super::region::STILL_RUNNING;
 use super::rights::check_pin;
+use super::size_limit::{check_size_limit, syncable_bytes};
 use super::small_sync::{SmallIntent, SmallOutcome};
-use super::unfinished::Synced;
+use super::unfinished::{Synced, check_synced};
 use super::{ResidencyService, error};
 
 /// Number of regions of a file that are processed concurrently: a minimum, and a number per node so
@@ -80,7 +81,7 @@ impl Runner for ResidencyService {
             if !is_transient || job.has_ended() {
                 return result;
             }
-            self.record(job)?;
+            job.record()?;
             unless_cancelled(job, self.ctx.rt.sleep(OUTAGE_RETRY_INTERVAL)).await?;
         }
     }
@@ -131,7 +132,7 @@ impl ResidencyService {
 
     pub(super) async fn run_sync(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
         self.check_bfs_for(job).await?;
-        let record = self.record(job)?;
+        let record = job.record()?;
         job.mtime_settling.set(Some(self.file_ctx.begin_settling(record.mtime_ns)));
         // A writer can have reported the time of a write that it has not yet committed, and need
         // not report its later ones.
@@ -157,21 +158,21 @@ impl ResidencyService {
         // The fast path has no rounds between which it could wait.
         if self.ctx.shared.rules_stamp().has_rules() && self.is_small(job, &record) {
             let requester = job.requester.borrow().clone();
-            let check = || self.record(job).map(drop);
+            let check = || job.record().map(drop);
             let paid = self.pay_transfer((requester.as_ref(), Kind::Sync), unsynced.bytes, check);
             Box::pin(unless_cancelled(job, paid)).await??;
         }
         let Some(session) = self.begin_session(job).await? else { return Ok(()) };
         // The session has recorded the mtime that a truncate left on the BFS.
         if let Some(FileChange::SetSynced { mtime_ns: mtime_ns @ 0, .. }) = &mut synced
-            && self.record(job).is_ok_and(|now| now.mtime_ns == record.stamp.mtime_ns)
+            && job.record().is_ok_and(|now| now.mtime_ns == record.stamp.mtime_ns)
         {
             *mtime_ns = record.stamp.mtime_ns;
         }
         if self.ctx.bfs.properties().has_layouts && self.files.may_be_large(&job.partition, job.fid)
         {
             // The writes report a file that cannot be reached.
-            let _ = self.ctx.bfs.prepare_layout(&self.bfs_handle(&record)).await;
+            let _ = self.ctx.bfs.prepare_layout(&self.files.bfs_handle(&record.key)).await;
         }
         if let Some(intent) = session.intent {
             match self.sync_small(job, &intent, synced.clone()).await {
@@ -204,10 +205,10 @@ impl ResidencyService {
                     );
                     self.ctx.rt.sleep(OUTAGE_RETRY_INTERVAL).await;
                     regions =
-                        self.unsynced(job.fid, regions_of(job, &self.record(job)?)).await?.regions;
+                        self.unsynced(job.fid, regions_of(job, &job.record()?)).await?.regions;
                 }
                 result => {
-                    let result = result.and_then(|()| self.check_size_limit(job));
+                    let result = result.and_then(|()| check_size_limit(&self.files, job));
                     self.note_synced(job, synced.filter(|_| result.is_ok())).await;
                     return self.end_session(job, result).await;
                 }
@@ -218,7 +219,7 @@ impl ResidencyService {
     /// Logs [`FileChange::SetSynced`] without waiting. If the record is lost, the file only counts
     /// as unsynced.
     pub(super) async fn note_synced(&self, job: &FileJob, synced: Option<FileChange>) {
-        let holds = self.record(job).is_ok() && !self.files.has_writer(job.fid);
+        let holds = job.record().is_ok() && !self.files.has_writer(job.fid);
         let Some(change) = synced.filter(|_| holds) else { return };
         let mutation = Mutation::File(FileMutation { fid: job.fid, change });
         let _ = job.partition.submit_unawaited(ServiceClass::Reclaim, mutation).await;
@@ -228,14 +229,14 @@ impl ResidencyService {
     /// nothing is left to sync.
     async fn begin_session(&self, job: &Rc<FileJob>) -> Result<Option<Session>, Failure> {
         assert!(job.started.get(), "a sync session begins only in its job's turn");
-        let process = self.process();
+        let process = self.ctx.shared.process();
         self.retry_while_busy(job, async || {
             let _lock = self.files.lock(job.fid).await;
             let mut keep = None;
             if !job.resumed {
                 self.claim_backing(job).await?;
                 let Some(found) = self.resolve_and_stat(job).await? else { return Ok(None) };
-                keep = self.file_ctx.keep_times(&self.record(job)?, &found);
+                keep = self.file_ctx.keep_times(&job.record()?, &found);
             }
             // The mutations share one write. Only the first decides whether a session is open.
             let begin = job.change_file(FileChange::SyncBegin { op: job.op, process });
@@ -260,12 +261,12 @@ impl ResidencyService {
         mut result: Result<(), Failure>,
     ) -> Result<(), Failure> {
         // A direct rewrite after the sync must not get the mtime that the sync is about to set.
-        let mtime_ns = self.record(job).map_or(0, |record| record.mtime_ns);
+        let mtime_ns = job.record().map_or(0, |record| record.mtime_ns);
         let mtime_ns = if mtime_ns == 0 { self.ctx.rt.wall().0 } else { mtime_ns };
         self.file_ctx.finish_settling(mtime_ns, job.mtime_settling.get()).await;
         loop {
             let whole = job.is_whole() && result.is_ok();
-            let checked = async { self.check_synced(job.fid, &self.record(job)?).await };
+            let checked = async { check_synced(&self.file_ctx, job.fid, &job.record()?).await };
             // The session must be able to end while a region is unavailable.
             let synced =
                 checked.await.unwrap_or(if whole { Synced::Completely } else { Synced::Partly });
@@ -301,8 +302,8 @@ impl ResidencyService {
         whole: bool,
         synced: Synced,
     ) -> Result<Result<(), Failure>, Failure> {
-        let record = self.record(job)?;
-        let bfs_handle = self.bfs_handle(&record);
+        let record = job.record()?;
+        let bfs_handle = self.files.bfs_handle(&record.key);
         let bfs = &self.ctx.bfs;
         self.check_bfs_for(job).await?;
         let mut attributes_set = Ok(());
@@ -391,7 +392,7 @@ impl ResidencyService {
             .retry_while_busy(job, async || {
                 let _lock = self.files.lock(job.fid).await;
                 // This stat precedes the check. A change in between then shows as a newer ctime.
-                let before = self.quiescent_record(job)?;
+                let before = job.quiescent_record()?;
                 let found = self.stat(&before).await?;
                 // Nothing can be loaded, and the former contents must stay recoverable.
                 if before.rare().emptied && found.size == 0 {
@@ -399,7 +400,7 @@ impl ResidencyService {
                 }
                 let ctime_ns = found.ctime_ns;
                 self.resolve_external_change(job).await?;
-                let record = self.record(job)?;
+                let record = job.record()?;
                 if record.clean_ctime_ns != ctime_ns {
                     job.change_file(FileChange::SetCleanCtime { ctime_ns }).await?;
                 }
@@ -439,7 +440,7 @@ impl ResidencyService {
 
     async fn run_purge(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
         self.check_bfs_for(job).await?;
-        let record = self.record(job)?;
+        let record = job.record()?;
         job.await_syncs_ahead().await?;
         if job.region_kind() == Kind::Purge {
             check_pin(job, &record)?;
@@ -501,7 +502,7 @@ impl ResidencyService {
         let mut deadline = self.ctx.rt.now() + RETRY_TIMEOUT;
         let mut cancel_sent = false;
         loop {
-            let record = self.record(job)?;
+            let record = job.record()?;
             let mut operation = self.region_request(job, &record, region, residency);
             if job.is_cancelled() && !cancel_sent {
                 operation.cancel = true;
@@ -576,9 +577,9 @@ impl ResidencyService {
             residency: residency.into(),
             offset: job.range.start,
             end: job.range.end,
-            bfs_handle: self.bfs_handle(record),
+            bfs_handle: self.files.bfs_handle(&record.key),
             epoch: record.epoch.0,
-            size: record.size.min(self.syncable_bytes(record)),
+            size: record.size.min(syncable_bytes(&self.files, record)),
             region_log2: u32::from(record.region_log2),
             cancel: false,
             with_mark: job.with_mark,
@@ -647,49 +648,11 @@ impl ResidencyService {
         }
     }
 
-    pub(super) fn record(&self, job: &FileJob) -> Result<FileRecord, Failure> {
-        if job.tenure.is_none() || job.partition.tenure() != job.tenure {
-            // The primary role has moved. The client restarts the operation on the new primary.
-            return Err(Failure::new(
-                Code::Fenced,
-                "the primary of the file's partition changed during the operation; start it again",
-            ));
-        }
-        let record = job.partition.file(job.fid).filter(|record| !record.rare().dropping);
-        record.ok_or_else(|| {
-            Failure::new(
-                Code::StaleFile,
-                "the server has no record of the file; it may have been deleted",
-            )
-        })
-    }
-
-    /// Returns the file's record, or `Busy` if a truncate or another sync is in progress.
-    pub(super) fn quiescent_record(&self, job: &FileJob) -> Result<FileRecord, Failure> {
-        let record = self.record(job)?;
-        if record.rare().truncating.is_some() {
-            return Err(Failure::new(Code::Busy, "a truncate of the file is in progress"));
-        }
-        if record.rare().sync.is_some_and(|sync| sync.op != job.op) {
-            return Err(Failure::new(Code::Busy, "another sync of the file is in progress"));
-        }
-        Ok(record)
-    }
-
     /// Returns the file's attributes on the BFS.
     pub(super) async fn stat(&self, record: &FileRecord) -> Result<Attributes, Failure> {
-        let bfs_handle = self.bfs_handle(record);
+        let bfs_handle = self.files.bfs_handle(&record.key);
         let found = self.file_ctx.retry_if_stale(|| self.ctx.bfs.stat(&bfs_handle)).await;
         found.map_err(|error| error::from_bfs(&error, "stat"))
-    }
-
-    pub(super) fn bfs_handle(&self, record: &FileRecord) -> BfsHandle {
-        BfsHandle {
-            bfs: self.ctx.bfs.uuid().to_vec(),
-            handle_type: record.key.handle_type,
-            handle: record.key.handle.to_vec(),
-            birth_ns: record.key.birth_ns,
-        }
     }
 }
 

@@ -133,14 +133,14 @@ impl ResidencyService {
         let failure = job.result().await.err();
         if failure.as_ref().is_some_and(|failure| failure.kind() == Code::StaleFile) {
             let dropped = async {
-                while self.record(job).is_ok() {
+                while job.record().is_ok() {
                     job.partition.changed().notified().await;
                 }
             };
             let _ = self.ctx.rt.timeout(DROP_WAIT, dropped).await;
         }
         // The partition is reported as unfinished if it has moved. A deleted file needs no sync.
-        let failure = failure.filter(|_| self.record(job).is_ok());
+        let failure = failure.filter(|_| job.record().is_ok());
         let path = if failure.is_some() { self.path_of(job).await } else { Vec::new() };
         let mut progress = progress.borrow_mut();
         progress.bytes += job.bytes_done.get();

@@ -19,6 +19,7 @@ use bb_proto::{Code, Failure, OpId};
 
 use super::blocked::AWAITS_FENCING;
 use super::file_jobs::FileJob;
+use super::partitions::change;
 use super::region::BUSY_TIMEOUT;
 use super::region_request::RegionJob;
 use super::{ResidencyService, error};
@@ -44,8 +45,10 @@ impl ResidencyService {
             if let Some(note) = rare.queue.iter().find(|queued| queued.is_failure_note()) {
                 self.queue.recover_failure(partition, fid, note);
             }
-            let session =
-                rare.sync.filter(|sync| sync.process != self.process()).map(|sync| sync.op);
+            let session = rare
+                .sync
+                .filter(|sync| sync.process != self.ctx.shared.process())
+                .map(|sync| sync.op);
             if let Some(op) = session {
                 let mut job = FileJob::new(op, fid, partition.clone(), Kind::Sync, Range::ALL);
                 job.resumed = true;
@@ -74,8 +77,9 @@ impl ResidencyService {
     /// logging the takeover of the session.
     pub(super) async fn await_predecessor(&self, job: &FileJob) -> Result<(), Failure> {
         loop {
-            let session = self.record(job)?.rare().sync.filter(|sync| sync.op == job.op);
-            let Some(sync) = session.filter(|sync| sync.process != self.process()) else {
+            let session = job.record()?.rare().sync.filter(|sync| sync.op == job.op);
+            let Some(sync) = session.filter(|sync| sync.process != self.ctx.shared.process())
+            else {
                 return Ok(());
             };
             match self.is_fenced(sync.process).await {
@@ -116,7 +120,7 @@ impl ResidencyService {
             let intents = region.intents().iter().map(|(op, intent)| (*op, intent.process));
             let stages = region.stages().iter().map(|(op, stage)| (*op, stage.process));
             for (op, process) in
-                intents.chain(stages).filter(|(_, process)| *process != self.process())
+                intents.chain(stages).filter(|(_, process)| *process != self.ctx.shared.process())
             {
                 owners.entry(process).or_default().push(op);
             }
@@ -137,7 +141,7 @@ impl ResidencyService {
             return Err(error::from_region(RegionRejection::PredecessorNotFenced)
                 .with_value(AWAITS_FENCING));
         }
-        self.change(partition, RegionMutation::ProcessFenced { process }).await.map(drop)
+        change(partition, RegionMutation::ProcessFenced { process }).await.map(drop)
     }
 
     /// True if `process` is fenced. Fencing is permanent, so a positive result is cached.
@@ -164,7 +168,7 @@ impl ResidencyService {
         loop {
             let changed = partition.changed().notified();
             let Some(process) = self.blocking_process(partition, job) else { return Ok(()) };
-            let failure = if process == self.process() {
+            let failure = if process == self.ctx.shared.process() {
                 error::from_region(RegionRejection::Overlap)
             } else {
                 match self.recover_process(partition, process).await {
@@ -191,7 +195,7 @@ impl ResidencyService {
         let region = state.regions.get(job.request.id)?;
         let overlapping = region.intents().values().find(|i| i.range.overlaps(job.request.range));
         let same = region.stages().get(&job.request.op).map(|stage| stage.process);
-        let same = same.filter(|process| *process != self.process());
+        let same = same.filter(|process| *process != self.ctx.shared.process());
         overlapping.map(|intent| intent.process).or(same).or_else(|| {
             // Placeholders of another prestage do not count as buffered data, because that prestage
             // may have died with its process.

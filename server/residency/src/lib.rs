@@ -78,12 +78,10 @@ use std::time::Duration;
 use bb_bfs::process_id::ProcessId;
 use bb_context::Context;
 use bb_files::{FileContext, FileService};
-use bb_partition::region::mutation::{RegionMutation, RegionOutcome};
-use bb_partition::{Mutation, Partition};
 use bb_pgio::View;
-use bb_proto::{Code, Failure, Kind, ServiceClass};
+use bb_proto::{Failure, Kind};
+use bb_runtime::boxed;
 use bb_runtime::sync::Semaphore;
-use bb_runtime::{Backoff, boxed};
 use bb_transport::{Incoming, Response};
 use futures_util::future::LocalBoxFuture;
 
@@ -225,43 +223,5 @@ impl ResidencyService {
                 kind => Err(Failure::unhandled(kind)),
             }
         })
-    }
-
-    /// This incarnation of this node.
-    fn process(&self) -> ProcessId {
-        self.ctx.shared.process()
-    }
-
-    /// Logs and applies a region mutation. These mutations free space or lead to that, so they use
-    /// the log's reclaim reserve.
-    async fn change(
-        &self,
-        partition: &Rc<Partition>,
-        mutation: RegionMutation,
-    ) -> Result<RegionOutcome, Failure> {
-        partition.submit(ServiceClass::Reclaim, Mutation::Region(mutation)).await?.region()
-    }
-
-    /// Like `change`, but retries while the log is full. For mutations that must not be left
-    /// undone.
-    async fn change_with_retry(
-        &self,
-        partition: &Rc<Partition>,
-        mutation: RegionMutation,
-    ) -> Result<RegionOutcome, Failure> {
-        let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
-        for _ in 0..60 {
-            match self.change(partition, mutation.clone()).await {
-                Err(failure) if failure.kind() == Code::Busy => {
-                    tracing::debug!(
-                        %failure,
-                        "cannot log the end of a residency operation; will retry"
-                    );
-                }
-                result => return result,
-            }
-            self.ctx.rt.sleep(backoff.pause()).await;
-        }
-        self.change(partition, mutation).await
     }
 }

@@ -96,7 +96,7 @@ impl ResidencyService {
 
     /// Looks up the path of a job's file, if a rule may need it.
     pub(super) async fn locate_requester(&self, job: &FileJob) {
-        let is_long = || self.record(job).is_ok_and(|record| record.size > BRIEF_BYTES_MAX);
+        let is_long = || job.record().is_ok_and(|record| record.size > BRIEF_BYTES_MAX);
         if job.requester.borrow().is_some()
             && (self.ctx.shared.rules_stamp().has_paths() || is_long())
             && let Some(path) = self.files.current_path(&job.partition, job.fid).await

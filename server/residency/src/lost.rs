@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use bb_files::FileContext;
 use bb_files::lost::{GROUPS_MAX, damage};
 use bb_partition::region::UNKNOWN_RANGE;
 use bb_partition::region::mutation::{LostAction, Range, RegionId, RegionMutation, RegionOutcome};
@@ -12,7 +13,7 @@ use bb_proto::lost::Damage;
 use bb_proto::meta::{RegionOperationReply, Residency as Kind};
 use bb_proto::{Code, Failure, PgId};
 
-use super::ResidencyService;
+use super::partitions::change;
 use super::region_request::RegionJob;
 
 impl RegionJob {
@@ -26,39 +27,37 @@ impl RegionJob {
     }
 }
 
-impl ResidencyService {
-    /// Runs [`Kind::CountLost`] or [`Kind::PurgeLost`].
-    pub(super) async fn purge_lost(
-        &self,
-        job: &RegionJob,
-        partition: &Rc<Partition>,
-    ) -> Result<RegionOperationReply, Failure> {
-        let (id, mut left, mut bytes) = (job.request.id, job.request.range, 0);
-        while left.start < left.end {
-            job.check_cancelled()?;
-            let (groups, range) = next_groups(&partition.state(), id, left);
-            left.start = range.end;
-            let damaged = damage::query(&self.file_ctx, &groups).await.damaged.into_iter();
-            let lost = damaged.filter(|(_, damage)| *damage == Damage::Lost);
-            let pgs: Vec<PgId> = lost.map(|(pg, _)| pg).collect();
-            let found = {
-                let state = partition.state();
-                let lost = pgs.iter().filter_map(|pg| state.pgs.reference(*pg)).collect();
-                state.regions.get(id).map_or(0, |region| region.lost_bytes(range, &lost))
-            };
-            if found == 0 || job.request.residency == Kind::CountLost {
-                bytes += found;
-                continue;
-            }
-            let discard = RegionMutation::DropLost { id, range, pgs, action: LostAction::DropAll };
-            if let RegionOutcome::Bytes(discarded) = self.change(partition, discard).await? {
-                let (fid, region) = (id.fid, id.region.0);
-                tracing::warn!(%fid, region, bytes = discarded, "a purge discarded lost data");
-                bytes += discarded;
-            }
+/// Runs [`Kind::CountLost`] or [`Kind::PurgeLost`].
+pub(super) async fn purge_lost(
+    ctx: &FileContext,
+    job: &RegionJob,
+    partition: &Rc<Partition>,
+) -> Result<RegionOperationReply, Failure> {
+    let (id, mut left, mut bytes) = (job.request.id, job.request.range, 0);
+    while left.start < left.end {
+        job.check_cancelled()?;
+        let (groups, range) = next_groups(&partition.state(), id, left);
+        left.start = range.end;
+        let damaged = damage::query(ctx, &groups).await.damaged.into_iter();
+        let lost = damaged.filter(|(_, damage)| *damage == Damage::Lost);
+        let pgs: Vec<PgId> = lost.map(|(pg, _)| pg).collect();
+        let found = {
+            let state = partition.state();
+            let lost = pgs.iter().filter_map(|pg| state.pgs.reference(*pg)).collect();
+            state.regions.get(id).map_or(0, |region| region.lost_bytes(range, &lost))
+        };
+        if found == 0 || job.request.residency == Kind::CountLost {
+            bytes += found;
+            continue;
         }
-        Ok(RegionOperationReply { bytes, ..Default::default() })
+        let discard = RegionMutation::DropLost { id, range, pgs, action: LostAction::DropAll };
+        if let RegionOutcome::Bytes(discarded) = change(partition, discard).await? {
+            let (fid, region) = (id.fid, id.region.0);
+            tracing::warn!(%fid, region, bytes = discarded, "a purge discarded lost data");
+            bytes += discarded;
+        }
     }
+    Ok(RegionOperationReply { bytes, ..Default::default() })
 }
 
 /// One batch of the groups with unsynced data in `range`, and the part of the range that it covers.

@@ -18,6 +18,7 @@ use bb_runtime::Instant;
 
 use super::ResidencyService;
 use super::lost::next_groups;
+use super::partitions::change;
 use super::region_request::RegionJob;
 
 /// An abandoned mark keeps its file from being packed and compacted for this long.
@@ -85,7 +86,7 @@ impl ResidencyService {
         for (groups, range) in &mark.batches {
             let (pgs, action) = (groups.iter().copied().collect(), LostAction::DropAll);
             let discard = RegionMutation::DropLost { id, range: *range, pgs, action };
-            if let RegionOutcome::Bytes(bytes) = self.change(partition, discard).await? {
+            if let RegionOutcome::Bytes(bytes) = change(partition, discard).await? {
                 reply.bytes += bytes;
             }
         }

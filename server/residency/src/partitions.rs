@@ -1,10 +1,13 @@
-//! The interface through which residency accesses this node's partitions.
+//! Access to this node's partitions.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use bb_context::Shared;
-use bb_partition::{InlineMeter, Partition, PartitionHost};
-use bb_proto::{Code, Failure, Header, PartitionId};
+use bb_partition::region::mutation::{RegionMutation, RegionOutcome};
+use bb_partition::{InlineMeter, Mutation, Partition, PartitionHost};
+use bb_proto::{Code, Failure, Header, PartitionId, ServiceClass};
+use bb_runtime::{Backoff, Rt};
 
 /// The partitions of which this node is the primary.
 pub trait Partitions {
@@ -51,4 +54,36 @@ pub(super) fn addressed(
         return Err(Failure::new(Code::Fenced, detail));
     }
     Ok(partition)
+}
+
+/// Logs and applies a region mutation. These mutations free space or lead to that, so they use
+/// the log's reclaim reserve.
+pub(super) async fn change(
+    partition: &Rc<Partition>,
+    mutation: RegionMutation,
+) -> Result<RegionOutcome, Failure> {
+    partition.submit(ServiceClass::Reclaim, Mutation::Region(mutation)).await?.region()
+}
+
+/// Like `change`, but retries while the log is full. For mutations that must not be left
+/// undone.
+pub(super) async fn change_with_retry(
+    rt: &Rt,
+    partition: &Rc<Partition>,
+    mutation: RegionMutation,
+) -> Result<RegionOutcome, Failure> {
+    let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
+    for _ in 0..60 {
+        match change(partition, mutation.clone()).await {
+            Err(failure) if failure.kind() == Code::Busy => {
+                tracing::debug!(
+                    %failure,
+                    "cannot log the end of a residency operation; will retry"
+                );
+            }
+            result => return result,
+        }
+        rt.sleep(backoff.pause()).await;
+    }
+    change(partition, mutation).await
 }

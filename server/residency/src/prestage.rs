@@ -23,6 +23,7 @@ use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 
 use super::group::GroupContents;
+use super::partitions::{change, change_with_retry};
 use super::region_request::RegionJob;
 use super::{ResidencyService, error};
 
@@ -48,11 +49,11 @@ impl ResidencyService {
         let begin = RegionMutation::StageBegin {
             id,
             op,
-            process: self.process(),
+            process: self.ctx.shared.process(),
             range: job.request.range,
             epoch: job.request.epoch,
         };
-        match self.change(partition, begin).await? {
+        match change(partition, begin).await? {
             RegionOutcome::Bytes(0) => return Ok(RegionOperationReply::default()),
             RegionOutcome::Bytes(_) => {}
             RegionOutcome::Rejected(rejection) => return Err(error::from_region(rejection)),
@@ -65,7 +66,7 @@ impl ResidencyService {
         }
         let result = self.stage_all(job, partition).await;
         let end = RegionMutation::StageEnd { id, op };
-        match self.change_with_retry(partition, end).await? {
+        match change_with_retry(&self.ctx.rt, partition, end).await? {
             RegionOutcome::Rejected(rejection)
                 if rejection != RegionRejection::UnknownOperation =>
             {
@@ -78,7 +79,7 @@ impl ResidencyService {
     /// Opens the region with the file's region size and epoch, if it is not open yet.
     async fn open_region(&self, job: &RegionJob, partition: &Rc<Partition>) -> Result<(), Failure> {
         let id = job.request.id;
-        let known = partition.state().regions.get(id).map(|region| self.check_epoch(job, region));
+        let known = partition.state().regions.get(id).map(|region| job.check_epoch(region));
         if let Some(check) = known {
             return check;
         }
@@ -95,7 +96,7 @@ impl ResidencyService {
         }
         let (region_log2, epoch) = (job.request.region_log2, job.request.epoch);
         let open = RegionMutation::Truncate { id, region_log2, epoch, size: u64::MAX, done: true };
-        match self.change(partition, open).await? {
+        match change(partition, open).await? {
             RegionOutcome::Rejected(rejection) => Err(error::from_region(rejection)),
             _ => Ok(()),
         }

@@ -53,12 +53,12 @@ impl ResidencyService {
 
     /// See [`Publisher::claim_file`].
     pub(super) async fn claim_backing(&self, job: &FileJob) -> Result<(), Failure> {
-        let record = self.quiescent_record(job)?;
+        let record = job.quiescent_record()?;
         let Some(trees) = self.publishing.trees.get().filter(|_| record.key.tree().is_some())
         else {
             return Ok(());
         };
-        trees.clone().claim_file(self.bfs_handle(&record)).await?;
+        trees.clone().claim_file(self.files.bfs_handle(&record.key)).await?;
         // The file was rewritten since its conflict, and the tree keeps the other version beside it.
         if record.rare().conflict && record.stamp.size == 0 {
             job.change_file(bb_partition::file::FileChange::SetConflict { conflict: false })
@@ -79,7 +79,8 @@ impl ResidencyService {
         assert!(is_first, "one sync of a file runs at a time");
         began.notify_all();
         let published =
-            unless_cancelled(job, trees.clone().publish_file(self.bfs_handle(&record))).await;
+            unless_cancelled(job, trees.clone().publish_file(self.files.bfs_handle(&record.key)))
+                .await;
         waiting.borrow_mut().remove(&job.fid);
         published?
     }
@@ -117,7 +118,7 @@ impl ResidencyService {
             match select(pin!(job.result()), pin!(overtaken)).await {
                 // The record was evicted or dropped meanwhile.
                 Either::Left((Err(failure), _))
-                    if failure.kind() == Code::StaleFile && self.record(&job).is_err() =>
+                    if failure.kind() == Code::StaleFile && job.record().is_err() =>
                 {
                     Ok(0)
                 }

@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use bb_mutants::Mutant;
 use bb_partition::Partition;
-use bb_partition::region::Region;
 use bb_partition::region::mutation::{PurgeMode, RegionMutation, RegionOutcome};
 use bb_proto::meta::{RegionOperation, RegionOperationReply, Residency as Kind, decode, encode};
 use bb_proto::{Code, Failure, partition_of};
 use bb_transport::{Incoming, Response};
 
+use super::lost::purge_lost;
+use super::partitions::change;
 use super::region_request::{RegionJob, RegionRequest};
 use super::{ResidencyService, error};
 
@@ -94,7 +95,7 @@ impl ResidencyService {
             Kind::PurgeDirty if Mutant::PurgeLaterWrites.is_active() => {
                 self.purge(job, partition, PurgeMode::All).await
             }
-            Kind::CountLost | Kind::PurgeLost => self.purge_lost(job, partition).await,
+            Kind::CountLost | Kind::PurgeLost => purge_lost(&self.file_ctx, job, partition).await,
             _ => Err(Failure::new(Code::Invalid, "the operation does not apply to a region")),
         }
     }
@@ -121,28 +122,11 @@ impl ResidencyService {
         mode: PurgeMode,
     ) -> Result<RegionOperationReply, Failure> {
         let (id, range) = (job.request.id, job.request.range);
-        match self.change(partition, RegionMutation::Purge { id, range, mode }).await? {
+        match change(partition, RegionMutation::Purge { id, range, mode }).await? {
             RegionOutcome::Bytes(bytes) => Ok(RegionOperationReply { bytes, ..Default::default() }),
             RegionOutcome::Rejected(rejection) => Err(error::from_region(rejection)),
             _ => Err(Failure::new(Code::Unknown, "internal error: unexpected outcome of a purge")),
         }
-    }
-
-    /// Checks that the region is at the request's truncate epoch. The request's size is valid only
-    /// in that epoch.
-    pub(super) fn check_epoch(&self, job: &RegionJob, region: &Region) -> Result<(), Failure> {
-        let epoch = region.epoch();
-        if epoch > job.request.epoch {
-            let failure = Failure::new(Code::OldTruncateEpoch, "the file was truncated");
-            return Err(failure.with_value(epoch.0));
-        }
-        if epoch < job.request.epoch {
-            return Err(Failure::new(
-                Code::Busy,
-                "the region has not applied the latest truncate yet",
-            ));
-        }
-        Ok(())
     }
 
     /// Calls `ready` after each change to the partition, until it stops returning `Busy` or the

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_context::expiry_queue::{ExpiryQueue, Retention};
+use bb_partition::region::Region;
 use bb_partition::region::mutation::{Range, RegionId};
 use bb_proto::meta::{BfsHandle, RegionOperation, RegionOperationReply, Residency};
 use bb_proto::{Code, Failure, Fid, OpId, RegionIndex, TruncateEpoch};
@@ -106,6 +107,23 @@ impl RegionJob {
     pub(super) fn check_cancelled(&self) -> Result<(), Failure> {
         if self.cancelled.get() {
             return Err(Failure::new(Code::Cancelled, "the operation was cancelled"));
+        }
+        Ok(())
+    }
+
+    /// Checks that the region is at the request's truncate epoch. The request's size is valid only
+    /// in that epoch.
+    pub(super) fn check_epoch(&self, region: &Region) -> Result<(), Failure> {
+        let epoch = region.epoch();
+        if epoch > self.request.epoch {
+            let failure = Failure::new(Code::OldTruncateEpoch, "the file was truncated");
+            return Err(failure.with_value(epoch.0));
+        }
+        if epoch < self.request.epoch {
+            return Err(Failure::new(
+                Code::Busy,
+                "the region has not applied the latest truncate yet",
+            ));
         }
         Ok(())
     }

@@ -21,7 +21,9 @@ use futures_util::future::{OptionFuture, join5};
 
 use super::batch::{SyncRound, written};
 use super::file_jobs::FileJob;
+use super::partitions::{change, change_with_retry};
 use super::region_request::{RegionJob, RegionRequest};
+use super::size_limit::syncable_bytes;
 use super::sync::{ROUND_EXTENTS_MAX, RoundProgress};
 use super::unfinished::Synced;
 use super::{ResidencyService, error};
@@ -52,14 +54,14 @@ impl ResidencyService {
             && job.is_whole()
             && !job.is_cancelled()
             && job.bytes_total.get() != 0
-            && record.size <= SMALL_BYTES_MAX.min(self.syncable_bytes(record))
+            && record.size <= SMALL_BYTES_MAX.min(syncable_bytes(&self.files, record))
             && record.mtime_ns != 0
             && !Mutant::SyncWithoutIntent.is_active()
     }
 
     /// Logs the intent of region 0, if the job qualifies for the fast path.
     pub(super) async fn log_small_intent(&self, job: &FileJob) -> Option<SmallIntent> {
-        let record = self.record(job).ok()?;
+        let record = job.record().ok()?;
         if !self.is_small(job, &record) {
             return None;
         }
@@ -67,9 +69,9 @@ impl ResidencyService {
         let region = RegionJob::new(RegionRequest::new(&request).ok()?);
         let RegionRequest { id, op, range, .. } = region.request;
         let writer = self.ctx.shared.process_wide.writers.begin(job.fid);
-        let begin = RegionMutation::SyncBegin { id, op, process: self.process(), range };
+        let begin = RegionMutation::SyncBegin { id, op, process: self.ctx.shared.process(), range };
         // The general path waits for the cause of a rejection, or reports it.
-        let outcome = self.change(&job.partition, begin).await;
+        let outcome = change(&job.partition, begin).await;
         matches!(outcome, Ok(RegionOutcome::Bytes(1..))).then_some(SmallIntent { region, writer })
     }
 
@@ -82,7 +84,7 @@ impl ResidencyService {
     ) -> Result<(), Failure> {
         let RegionRequest { id, op, .. } = intent.region.request;
         let end = RegionMutation::SyncEnd { id, op, written };
-        match self.change_with_retry(&job.partition, end).await? {
+        match change_with_retry(&self.ctx.rt, &job.partition, end).await? {
             RegionOutcome::Rejected(rejection) => return Err(error::from_region(rejection)),
             RegionOutcome::Synced { clean, .. } => job.bytes_done.update(|done| done + clean),
             _ => {}
@@ -144,11 +146,11 @@ impl ResidencyService {
         round: &SyncRound,
     ) -> Option<(FileLock, FileRecord)> {
         // A direct rewrite after the sync must not get the mtime that the sync is about to set.
-        let mtime_ns = self.record(job).ok()?.mtime_ns;
+        let mtime_ns = job.record().ok()?.mtime_ns;
         self.file_ctx.finish_settling(mtime_ns, job.mtime_settling.get()).await;
         // Waiting could deadlock, because a truncate holds the lock until the intent has ended.
         let lock = self.files.lock(job.fid).now_or_never()?;
-        let record = self.record(job).ok()?;
+        let record = job.record().ok()?;
         let is_written = round.extents.len() < ROUND_EXTENTS_MAX
             && region.check_known(&job.partition).is_ok()
             && record.size == region.request.range.end;
@@ -178,7 +180,7 @@ impl ResidencyService {
         synced: Option<FileChange>,
     ) -> SmallOutcome {
         // A file in a write-back tree must still be published.
-        let is_last_step = self.record(job).is_ok_and(|record| record.key.tree().is_none());
+        let is_last_step = job.record().is_ok_and(|record| record.key.tree().is_none());
         let dequeue =
             (job.is_queued.get() && is_last_step).then_some(FileChange::Dequeue { op: job.op });
         let (cleaned, (), ctime_set, ended, dequeued) = join5(

@@ -39,6 +39,7 @@ use bb_transport::Outgoing;
 use futures_util::stream::{self, StreamExt};
 
 use super::batch::{BATCH_BYTES, ExtentBatch, PgRead, SyncExtent, SyncRound, runs, written};
+use super::partitions::{change, change_with_retry};
 use super::region_request::RegionJob;
 use super::{ResidencyService, error};
 
@@ -144,7 +145,7 @@ impl ResidencyService {
             if region.truncating().is_some() {
                 return Err(error::from_region(RegionRejection::Truncating));
             }
-            self.check_epoch(job, region)?;
+            job.check_epoch(region)?;
             Ok(Some(round))
         };
         self.wait_until(partition, next).await
@@ -158,14 +159,14 @@ impl ResidencyService {
     ) -> Result<RoundResult, Failure> {
         let (id, op) = (job.request.id, job.request.op);
         let writer = self.ctx.shared.process_wide.writers.begin(id.fid);
-        let begin = RegionMutation::SyncBegin { id, op, process: self.process(), range };
+        let begin = RegionMutation::SyncBegin { id, op, process: self.ctx.shared.process(), range };
         if Mutant::SyncWithoutIntent.is_active() {
             let round = collect_round(&partition.state(), job, range);
             let progress = self.write_round(job, partition, &round).await;
-            self.change(partition, begin).await?;
+            change(partition, begin).await?;
             return self.end_round(job, partition, &writer, &round, progress).await;
         }
-        match self.change(partition, begin).await? {
+        match change(partition, begin).await? {
             RegionOutcome::Bytes(0) => return Ok(RoundResult::default()),
             RegionOutcome::Bytes(_) => {}
             RegionOutcome::Rejected(rejection) => return Err(error::from_region(rejection)),
@@ -188,7 +189,7 @@ impl ResidencyService {
         range: Range,
     ) -> (SyncRound, RoundProgress) {
         let epoch = match partition.state().regions.get(job.request.id) {
-            Some(region) => self.check_epoch(job, region),
+            Some(region) => job.check_epoch(region),
             None => Err(error::from_region(RegionRejection::Dropped)),
         };
         if let Err(failure) = epoch {
@@ -224,7 +225,7 @@ impl ResidencyService {
         let list: Vec<Written> =
             if failure.is_none() { written(&round.groups, &extents) } else { Vec::new() };
         let end = RegionMutation::SyncEnd { id, op, written: list };
-        let outcome = self.change_with_retry(partition, end).await?;
+        let outcome = change_with_retry(&self.ctx.rt, partition, end).await?;
         if failure.is_none() && late {
             failure = self.fsync(job, writer).await.err();
         }

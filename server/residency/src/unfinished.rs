@@ -3,12 +3,11 @@
 //! Tools such as `rsync` take two files with the same size and mtime for equal. An archive would
 //! therefore keep the gaps of a partly synced file for good, if that had its final mtime.
 
+use bb_files::FileContext;
 use bb_partition::file::record::{FileRecord, reported_mtime};
 use bb_proto::meta::{ByteCounts, RegionName};
 use bb_proto::{Failure, Fid, Kind, RegionIndex};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
-
-use super::ResidencyService;
 
 /// How much earlier the mtime of a partly synced file is. Tools compare whole seconds, and those
 /// that copy only newer files must see the final mtime as newer.
@@ -31,26 +30,23 @@ impl Synced {
     }
 }
 
-impl ResidencyService {
-    /// Asks the regions of a file whether any still has unsynced data.
-    pub(super) async fn check_synced(
-        &self,
-        fid: Fid,
-        record: &FileRecord,
-    ) -> Result<Synced, Failure> {
-        let has_unsynced = |region: RegionIndex| async move {
-            let name = RegionName { fid: fid.into(), region: region.0 };
-            let to = self.file_ctx.partition_of(fid, region);
-            let counts: ByteCounts = self.file_ctx.call(Kind::RegionStat, to, &name).await?;
-            Ok::<bool, Failure>(counts.dirty + counts.pending > 0)
-        };
-        let is_in_file =
-            |region: &RegionIndex| u64::from(region.0) << record.region_log2 < record.size;
-        let mut regions: Vec<RegionIndex> = record.regions().filter(is_in_file).collect();
-        // Most files are written and synced from their start, so the search ends sooner this way.
-        regions.reverse();
-        let replies = stream::iter(regions).map(has_unsynced).buffer_unordered(QUERIES_IN_FLIGHT);
-        let is_partial = replies.try_any(std::future::ready).await?;
-        Ok(if is_partial { Synced::Partly } else { Synced::Completely })
-    }
+/// Asks the regions of a file whether any still has unsynced data.
+pub(super) async fn check_synced(
+    ctx: &FileContext,
+    fid: Fid,
+    record: &FileRecord,
+) -> Result<Synced, Failure> {
+    let has_unsynced = |region: RegionIndex| async move {
+        let name = RegionName { fid: fid.into(), region: region.0 };
+        let to = ctx.partition_of(fid, region);
+        let counts: ByteCounts = ctx.call(Kind::RegionStat, to, &name).await?;
+        Ok::<bool, Failure>(counts.dirty + counts.pending > 0)
+    };
+    let is_in_file = |region: &RegionIndex| u64::from(region.0) << record.region_log2 < record.size;
+    let mut regions: Vec<RegionIndex> = record.regions().filter(is_in_file).collect();
+    // Most files are written and synced from their start, so the search ends sooner this way.
+    regions.reverse();
+    let replies = stream::iter(regions).map(has_unsynced).buffer_unordered(QUERIES_IN_FLIGHT);
+    let is_partial = replies.try_any(std::future::ready).await?;
+    Ok(if is_partial { Synced::Partly } else { Synced::Completely })
 }

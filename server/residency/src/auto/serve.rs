@@ -99,7 +99,7 @@ impl ResidencyService {
     /// takes effect only after the automatic operations in flight.
     pub(crate) async fn run_automatic(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
         let is_sync = job.residency == Kind::Sync;
-        let record = self.record(job)?;
+        let record = job.record()?;
         // Without a hidden link, the buffer holds the only copy of an unlinked open file.
         if record.rare().pinned && !Mutant::IgnorePin.is_active() || record.rare().deleted {
             return Ok(());
