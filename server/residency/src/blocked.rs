@@ -4,13 +4,14 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::pin::pin;
+use std::rc::Rc;
 use std::time::Duration;
 
+use bb_files::FileContext;
 use bb_proto::{Code, Failure, Fid};
 use bb_runtime::Instant;
 use futures_util::future::{Either, select};
 
-use super::ResidencyService;
 use super::file_jobs::FileJob;
 
 /// The value of a region's [`Code::Busy`] failure if a previous primary is not fenced yet.
@@ -20,31 +21,35 @@ const NOTE_LIFETIME: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The files with a region that has recently replied [`AWAITS_FENCING`], and when that expires.
-#[derive(Default)]
-pub(super) struct BlockedFiles(RefCell<BTreeMap<Fid, Instant>>);
+pub(super) struct BlockedFiles {
+    ctx: FileContext,
+    until: RefCell<BTreeMap<Fid, Instant>>,
+}
 
 impl BlockedFiles {
+    pub(super) fn new(ctx: FileContext) -> Rc<Self> {
+        Rc::new(Self { ctx, until: RefCell::default() })
+    }
+
     /// Notes a region's failure.
     pub(super) fn note(&self, now: Instant, fid: Fid, failure: &Failure) {
         if failure.kind() == Code::Busy && failure.value == AWAITS_FENCING {
-            self.0.borrow_mut().insert(fid, now + NOTE_LIFETIME);
+            self.until.borrow_mut().insert(fid, now + NOTE_LIFETIME);
         }
     }
 
     pub(super) fn expire(&self, now: Instant) {
-        self.0.borrow_mut().retain(|_, until| now < *until);
+        self.until.borrow_mut().retain(|_, until| now < *until);
     }
-}
 
-impl ResidencyService {
     /// Whether the transfers of the job's file wait for another process. A truncate of this process
     /// counts too, because it waits for the sync intents of all regions.
     pub(super) fn is_blocked(&self, job: &FileJob) -> bool {
-        self.blocked.0.borrow().contains_key(&job.fid)
+        self.until.borrow().contains_key(&job.fid)
             || job.partition.state().files.get(job.fid).is_some_and(|record| {
                 let rare = record.rare();
                 rare.truncating.is_some()
-                    || rare.sync.is_some_and(|it| it.process != self.ctx.shared.process())
+                    || rare.sync.is_some_and(|sync| sync.process != self.ctx.shared.process())
             })
     }
 

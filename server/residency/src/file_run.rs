@@ -94,7 +94,7 @@ impl ResidencyService {
             let _payer_slot = unless_cancelled(job, self.payer_slot(job)).await?;
             let slot = unless_cancelled(job, self.queue.transfer_slot()).await?;
             let limited = std::pin::pin!(self.until_limited(job));
-            let mut running = std::pin::pin!(self.unless_blocked(job, work.as_mut()));
+            let mut running = std::pin::pin!(self.blocked.unless_blocked(job, work.as_mut()));
             let ended = match select(running.as_mut(), limited).await {
                 Either::Left((ended, _)) => ended,
                 Either::Right(_) => {

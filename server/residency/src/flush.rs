@@ -122,7 +122,7 @@ impl ResidencyService {
         let mut job = FileJob::new(op, fid, partition.clone(), Kind::Sync, Range::ALL);
         job.origin = Origin::Flush;
         let job = self.queue.submit(self, job);
-        if self.unless_blocked(&job, Box::pin(job.result())).await.is_none() {
+        if self.blocked.unless_blocked(&job, Box::pin(job.result())).await.is_none() {
             return Some(job);
         }
         self.count_flushed(&job, progress).await;

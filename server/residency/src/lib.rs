@@ -119,7 +119,7 @@ pub struct ResidencyService {
     jobs: region_request::RegionJobs,
     queue: Rc<queue::OperationQueue>,
     marks: marks::Marks,
-    blocked: blocked::BlockedFiles,
+    blocked: Rc<blocked::BlockedFiles>,
     engine: auto::Engine,
     flushes: flush::Flushes,
     publishing: publishing::Publishing,
@@ -135,8 +135,8 @@ impl ResidencyService {
     pub fn new(ctx: Context, partitions: Rc<dyn Partitions>, files: Rc<FileService>) -> Rc<Self> {
         let view: Rc<dyn View> = ctx.shared.clone();
         let budget = (ctx.pool.stats().total_bytes / POOL_DIVISOR).max(BUDGET_BYTES_MIN);
+        let file_ctx = FileContext::from(&ctx);
         Rc::new(Self {
-            file_ctx: FileContext::from(&ctx),
             partitions,
             queue: queue::OperationQueue::new(&ctx, files.clone()),
             files,
@@ -148,13 +148,14 @@ impl ResidencyService {
             limits: limits::Limits::new(&ctx, budget),
             jobs: region_request::RegionJobs::default(),
             marks: marks::Marks::default(),
-            blocked: blocked::BlockedFiles::default(),
+            blocked: blocked::BlockedFiles::new(file_ctx.clone()),
             engine: auto::Engine::default(),
             flushes: flush::Flushes::default(),
             pg_sequence: Cell::new(0),
             fenced: RefCell::default(),
             started: Cell::new(false),
             ctx,
+            file_ctx,
         })
     }
 

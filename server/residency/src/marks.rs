@@ -14,9 +14,8 @@ use bb_partition::Partition;
 use bb_partition::region::mutation::{LostAction, Range, RegionId, RegionMutation, RegionOutcome};
 use bb_proto::meta::{OPERATION_UNKNOWN, RegionOperationReply};
 use bb_proto::{Code, Failure, Fid, OpId, PgId, RegionIndex};
-use bb_runtime::Instant;
+use bb_runtime::{Instant, Rt};
 
-use super::ResidencyService;
 use super::lost::next_groups;
 use super::partitions::change;
 use super::region_request::RegionJob;
@@ -54,21 +53,19 @@ impl Marks {
     pub(super) fn expire(&self, now: Instant) {
         self.by_region.borrow_mut().retain(|_, mark| mark.expires_at > now);
     }
-}
 
-impl ResidencyService {
-    pub(super) async fn mark(&self, job: &RegionJob, partition: &Partition) {
+    pub(super) async fn mark(&self, rt: &Rt, job: &RegionJob, partition: &Partition) {
         let (id, mut left) = (job.request.id, job.request.range);
-        let _lock = self.marks.moves.lock(id.fid).await;
+        let _lock = self.moves.lock(id.fid).await;
         let mut batches = Vec::new();
         while left.start < left.end {
             let (groups, range) = next_groups(&partition.state(), id, left);
             left.start = range.end;
             batches.push((groups, range));
         }
-        let expires_at = self.ctx.rt.now() + MARK_RETENTION;
+        let expires_at = rt.now() + MARK_RETENTION;
         let mark = Rc::new(Mark { batches, tenure: partition.tenure(), expires_at });
-        self.marks.by_region.borrow_mut().entry((id, job.request.op)).or_insert(mark);
+        self.by_region.borrow_mut().entry((id, job.request.op)).or_insert(mark);
     }
 
     pub(super) async fn drop_marked(
@@ -77,7 +74,7 @@ impl ResidencyService {
         partition: &Rc<Partition>,
     ) -> Result<RegionOperationReply, Failure> {
         let key @ (id, _) = (job.request.id, job.request.op);
-        let mark = self.marks.by_region.borrow().get(&key).cloned();
+        let mark = self.by_region.borrow().get(&key).cloned();
         let Some(mark) = mark.filter(|mark| mark.tenure == partition.tenure()) else {
             let why = "the purge waited too long, or a server failed during it";
             return Err(Failure::new(Code::Cancelled, why).with_value(OPERATION_UNKNOWN));
@@ -90,7 +87,7 @@ impl ResidencyService {
                 reply.bytes += bytes;
             }
         }
-        self.marks.by_region.borrow_mut().remove(&key);
+        self.by_region.borrow_mut().remove(&key);
         Ok(reply)
     }
 }

@@ -83,7 +83,7 @@ impl ResidencyService {
             return Ok(RegionOperationReply::default());
         }
         if job.request.with_mark && job.request.residency == Kind::CountLost {
-            self.mark(job, partition).await;
+            self.marks.mark(&self.ctx.rt, job, partition).await;
             return Ok(RegionOperationReply::default());
         }
         self.check_bfs(job, partition).await?;
@@ -91,7 +91,9 @@ impl ResidencyService {
             Kind::Sync => self.sync(job, partition).await,
             Kind::Prestage => self.prestage(job, partition).await,
             Kind::Purge => self.purge(job, partition, PurgeMode::Clean).await,
-            Kind::PurgeDirty if job.request.with_mark => self.drop_marked(job, partition).await,
+            Kind::PurgeDirty if job.request.with_mark => {
+                self.marks.drop_marked(job, partition).await
+            }
             Kind::PurgeDirty if Mutant::PurgeLaterWrites.is_active() => {
                 self.purge(job, partition, PurgeMode::All).await
             }

@@ -57,7 +57,7 @@ impl ResidencyService {
         job.origin = Origin::Engine;
         job.charge_to(message.payer);
         // An empty reply makes the caller turn to other files for a while.
-        if job.residency == Kind::Sync && self.is_blocked(&job) {
+        if job.residency == Kind::Sync && self.blocked.is_blocked(&job) {
             return Ok(Response::body(encode(&AutoReply::default())));
         }
         let job = match job.residency {
@@ -65,7 +65,7 @@ impl ResidencyService {
             Kind::Purge | Kind::Prestage => self.queue.submit(self, job),
             _ => return Err(Failure::new(Code::Invalid, "the operation is never automatic")),
         };
-        let ended = self.unless_blocked(&job, Box::pin(job.result()));
+        let ended = self.blocked.unless_blocked(&job, Box::pin(job.result()));
         let ended = self.ctx.rt.timeout(reply_wait(&request.header), ended).await;
         ended
             .map_err(|_| Failure::new(Code::Busy, "the operation is still running"))?
