@@ -1,4 +1,5 @@
-//! The requests of clients for file-level jobs: start, status, wait, cancel and list.
+//! The requests of clients for file-level jobs: start, status, wait, cancel and list. A new primary
+//! resumes the jobs that were requested before.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -43,6 +44,46 @@ fn lost(op: u64) -> Failure {
 }
 
 impl ResidencyService {
+    /// Resumes the sync sessions and the queued operations of one newly served partition. A file's
+    /// BFS stamp cannot be compared until its session ends. The jobs keep their ids, so that waiting
+    /// clients get the result.
+    pub fn resume(self: &Rc<Self>, partition: &Rc<Partition>) {
+        let mut jobs = Vec::new();
+        for (fid, record) in partition.state().files.iter() {
+            let rare = record.rare();
+            if rare.dropping {
+                continue;
+            }
+            if let Some(note) = rare.queue.iter().find(|queued| queued.is_failure_note()) {
+                self.queue.recover_failure(partition, fid, note);
+            }
+            let session = rare
+                .sync
+                .filter(|sync| sync.process != self.ctx.shared.process())
+                .map(|sync| sync.op);
+            if let Some(op) = session {
+                let mut job = FileJob::new(op, fid, partition.clone(), Kind::Sync, Range::ALL);
+                job.resumed = true;
+                if let Some(queued) = rare.queue.iter().find(|queued| queued.op == op) {
+                    job.owner = queued.owner;
+                    job.charge_to(queued.payer);
+                    job.is_queued.set(true);
+                }
+                jobs.push(job);
+            }
+            let waiting = rare
+                .queue
+                .iter()
+                .filter(|queued| Some(queued.op) != session && !queued.is_failure_note());
+            jobs.extend(waiting.map(|queued| FileJob::recovered(fid, partition.clone(), queued)));
+        }
+        for job in jobs {
+            if self.queue.get(job.op).is_none_or(|known| known.tenure != job.tenure) {
+                self.queue.submit(self, job);
+            }
+        }
+    }
+
     /// The reply to the request that started `job`. It follows the discard of dirty data, and the
     /// logging of a transfer.
     async fn acknowledge(&self, job: &FileJob, request: &Incoming) -> Result<Response, Failure> {

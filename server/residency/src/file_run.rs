@@ -151,7 +151,7 @@ impl ResidencyService {
             return Ok(());
         }
         if job.resumed {
-            self.await_predecessor(job).await?;
+            self.recovery.await_predecessor(job).await?;
         } else {
             quarantine::check(&self.ctx.shared.map(), &job.partition.state(), job.fid)?;
         }

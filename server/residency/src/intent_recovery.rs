@@ -4,12 +4,14 @@
 //! a call that hangs in its kernel. The range is not touched until that process is fenced. Its data
 //! then becomes dirty again, and its unfinished prestages are abandoned.
 
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
 use bb_bfs::fencing::Waiter;
 use bb_bfs::process_id::ProcessId;
+use bb_files::FileContext;
 use bb_mutants::Mutant;
 use bb_partition::Partition;
 use bb_partition::region::fragment_map::ExtentLocation;
@@ -22,54 +24,22 @@ use super::file_jobs::FileJob;
 use super::partitions::change;
 use super::region::BUSY_TIMEOUT;
 use super::region_request::RegionJob;
-use super::{ResidencyService, error};
+use super::{Partitions, error};
 
 /// Interval between checks of whether a process is fenced.
 const FENCE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-impl ResidencyService {
-    /// Resumes the sync sessions of previous primaries. A file's BFS stamp cannot be compared until
-    /// its session ends. The jobs keep their ids, so that waiting clients get the result.
-    pub(super) fn resume_sessions(self: &Rc<Self>) {
-        self.partitions.all().iter().for_each(|partition| self.resume(partition));
-    }
+/// Waits for the processes that have left intents, and ends those intents.
+pub(super) struct IntentRecovery {
+    ctx: FileContext,
+    partitions: Rc<dyn Partitions>,
+    /// Processes known to be fenced.
+    fenced: RefCell<BTreeSet<ProcessId>>,
+}
 
-    /// Resumes the sync sessions and the queued operations of one newly served partition.
-    pub fn resume(self: &Rc<Self>, partition: &Rc<Partition>) {
-        let mut jobs = Vec::new();
-        for (fid, record) in partition.state().files.iter() {
-            let rare = record.rare();
-            if rare.dropping {
-                continue;
-            }
-            if let Some(note) = rare.queue.iter().find(|queued| queued.is_failure_note()) {
-                self.queue.recover_failure(partition, fid, note);
-            }
-            let session = rare
-                .sync
-                .filter(|sync| sync.process != self.ctx.shared.process())
-                .map(|sync| sync.op);
-            if let Some(op) = session {
-                let mut job = FileJob::new(op, fid, partition.clone(), Kind::Sync, Range::ALL);
-                job.resumed = true;
-                if let Some(queued) = rare.queue.iter().find(|queued| queued.op == op) {
-                    job.owner = queued.owner;
-                    job.charge_to(queued.payer);
-                    job.is_queued.set(true);
-                }
-                jobs.push(job);
-            }
-            let waiting = rare
-                .queue
-                .iter()
-                .filter(|queued| Some(queued.op) != session && !queued.is_failure_note());
-            jobs.extend(waiting.map(|queued| FileJob::recovered(fid, partition.clone(), queued)));
-        }
-        for job in jobs {
-            if self.queue.get(job.op).is_none_or(|known| known.tenure != job.tenure) {
-                self.queue.submit(self, job);
-            }
-        }
+impl IntentRecovery {
+    pub(super) fn new(ctx: FileContext, partitions: Rc<dyn Partitions>) -> Rc<Self> {
+        Rc::new(Self { ctx, partitions, fenced: RefCell::default() })
     }
 
     /// Waits until the process that began the sync session is fenced. Otherwise a hung call of that
@@ -78,8 +48,7 @@ impl ResidencyService {
     pub(super) async fn await_predecessor(&self, job: &FileJob) -> Result<(), Failure> {
         loop {
             let session = job.record()?.rare().sync.filter(|sync| sync.op == job.op);
-            let Some(sync) = session.filter(|sync| sync.process != self.ctx.shared.process())
-            else {
+            let Some(sync) = session.filter(|sync| sync.process != self.ctx.process()) else {
                 return Ok(());
             };
             match self.is_fenced(sync.process).await {
@@ -120,7 +89,7 @@ impl ResidencyService {
             let intents = region.intents().iter().map(|(op, intent)| (*op, intent.process));
             let stages = region.stages().iter().map(|(op, stage)| (*op, stage.process));
             for (op, process) in
-                intents.chain(stages).filter(|(_, process)| *process != self.ctx.shared.process())
+                intents.chain(stages).filter(|(_, process)| *process != self.ctx.process())
             {
                 owners.entry(process).or_default().push(op);
             }
@@ -145,11 +114,12 @@ impl ResidencyService {
     }
 
     /// True if `process` is fenced. Fencing is permanent, so a positive result is cached.
-    pub(super) async fn is_fenced(&self, process: ProcessId) -> Result<bool, Failure> {
+    async fn is_fenced(&self, process: ProcessId) -> Result<bool, Failure> {
+        assert_ne!(process, self.ctx.process(), "a process never waits for its own fencing");
         if Mutant::IgnoreHungWrite.is_active() || self.fenced.borrow().contains(&process) {
             return Ok(true);
         }
-        let fenced = self.file_ctx.is_fenced(process).await;
+        let fenced = self.ctx.is_fenced(process).await;
         let fenced = fenced.map_err(|error| error::from_bfs(&error, "checking a lock file"))?;
         if fenced {
             self.fenced.borrow_mut().insert(process);
@@ -168,7 +138,7 @@ impl ResidencyService {
         loop {
             let changed = partition.changed().notified();
             let Some(process) = self.blocking_process(partition, job) else { return Ok(()) };
-            let failure = if process == self.ctx.shared.process() {
+            let failure = if process == self.ctx.process() {
                 error::from_region(RegionRejection::Overlap)
             } else {
                 match self.recover_process(partition, process).await {
@@ -195,7 +165,7 @@ impl ResidencyService {
         let region = state.regions.get(job.request.id)?;
         let overlapping = region.intents().values().find(|i| i.range.overlaps(job.request.range));
         let same = region.stages().get(&job.request.op).map(|stage| stage.process);
-        let same = same.filter(|process| *process != self.ctx.shared.process());
+        let same = same.filter(|process| *process != self.ctx.process());
         overlapping.map(|intent| intent.process).or(same).or_else(|| {
             // Placeholders of another prestage do not count as buffered data, because that prestage
             // may have died with its process.

@@ -70,12 +70,10 @@ mod sync;
 mod tests;
 mod unfinished;
 
-use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_bfs::process_id::ProcessId;
 use bb_context::Context;
 use bb_files::{FileContext, FileService};
 use bb_pgio::View;
@@ -125,8 +123,7 @@ pub struct ResidencyService {
     publishing: publishing::Publishing,
     /// Sequence number of the last parity group that this process wrote.
     pg_sequence: Cell<u32>,
-    /// Processes known to be fenced.
-    fenced: RefCell<BTreeSet<ProcessId>>,
+    recovery: Rc<intent_recovery::IntentRecovery>,
     started: Cell<bool>,
 }
 
@@ -136,6 +133,7 @@ impl ResidencyService {
         let view: Rc<dyn View> = ctx.shared.clone();
         let budget = (ctx.pool.stats().total_bytes / POOL_DIVISOR).max(BUDGET_BYTES_MIN);
         let file_ctx = FileContext::from(&ctx);
+        let recovery = intent_recovery::IntentRecovery::new(file_ctx.clone(), partitions.clone());
         Rc::new(Self {
             partitions,
             queue: queue::OperationQueue::new(&ctx, files.clone()),
@@ -152,7 +150,7 @@ impl ResidencyService {
             engine: auto::Engine::default(),
             flushes: flush::Flushes::default(),
             pg_sequence: Cell::new(0),
-            fenced: RefCell::default(),
+            recovery,
             started: Cell::new(false),
             ctx,
             file_ctx,
@@ -169,11 +167,11 @@ impl ResidencyService {
         if self.started.replace(true) {
             return;
         }
-        self.resume_sessions();
+        self.partitions.all().iter().for_each(|partition| self.resume(partition));
         let this = self.clone();
         self.ctx.rt.spawn(async move {
             loop {
-                this.recover_intents().await;
+                this.recovery.recover_intents().await;
                 this.marks.expire(this.ctx.rt.now());
                 this.blocked.expire(this.ctx.rt.now());
                 this.ctx.rt.sleep(INTENT_SCAN_INTERVAL).await;

@@ -44,7 +44,7 @@ impl ResidencyService {
     ) -> Result<RegionOperationReply, Failure> {
         let (id, op) = (job.request.id, job.request.op);
         job.check_known(partition)?;
-        self.wait_for_range(partition, job).await?;
+        self.recovery.wait_for_range(partition, job).await?;
         self.open_region(job, partition).await?;
         let begin = RegionMutation::StageBegin {
             id,

@@ -107,7 +107,7 @@ impl ResidencyService {
                 bytes_max = planned.map_or(most, |(_, bytes)| bytes);
                 Box::pin(self.pay_region(job, partition, planned.map_or(0, |_| bytes_max))).await?;
             }
-            self.wait_for_range(partition, job).await?;
+            self.recovery.wait_for_range(partition, job).await?;
             let next = self.next_round(job, partition, Range { start, end }, bytes_max).await?;
             let Some(range) = next else { break };
             let result = self.round(job, partition, range).await?;
