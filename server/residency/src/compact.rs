@@ -44,7 +44,7 @@ impl ResidencyService {
         let mut interval = PASS_INTERVAL;
         loop {
             self.ctx.rt.sleep(interval).await;
-            if self.engine.wants_compaction() {
+            if self.engine.pressure.wants_compaction() {
                 let is_stuck = self.compact_pass().await;
                 interval = if is_stuck { (interval * 2).min(BACKOFF_MAX) } else { PASS_INTERVAL };
             }
@@ -57,7 +57,7 @@ impl ResidencyService {
         let (mut has_moved, mut has_failed) = (false, false);
         for partition in self.partitions.all() {
             let mut after = None;
-            while self.engine.wants_compaction() && partition.serves() {
+            while self.engine.pressure.wants_compaction() && partition.serves() {
                 let Some((fid, bytes)) = partition.state().pgs.overwritten().next(after) else {
                     break;
                 };

@@ -131,7 +131,7 @@ impl ResidencyService {
         if self.file_ctx.partition_of(capability.fid, RegionIndex(0)) != partition.id() {
             return Err(invalid("the file belongs to another partition"));
         }
-        let requester = self.requester(request, &message).await;
+        let requester = self.limits.requester(request, &message).await;
         let client_op = (SessionId(message.session), ClientSequence(message.sequence));
         let client_op = (client_op.0 != SessionId(0)).then_some(client_op);
         if let Some(job) =

@@ -41,6 +41,8 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between retries while the BFS is unavailable.
 const OUTAGE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The transfer of a larger file may outlast a new rule for its directory.
+const BRIEF_BYTES_MAX: u64 = 64 << 20;
 
 /// The regions that hold dirty or pending data, and its total size.
 pub(super) struct UnsyncedData {
@@ -91,9 +93,9 @@ impl ResidencyService {
     async fn attempt(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
         let mut work = std::pin::pin!(self.execute(job));
         if job.is_requested_transfer() && !job.resumed {
-            let _payer_slot = unless_cancelled(job, self.payer_slot(job)).await?;
+            let _payer_slot = unless_cancelled(job, self.limits.payer_slot(job)).await?;
             let slot = unless_cancelled(job, self.queue.transfer_slot()).await?;
-            let limited = std::pin::pin!(self.until_limited(job));
+            let limited = std::pin::pin!(self.limits.until_limited(job));
             let mut running = std::pin::pin!(self.blocked.unless_blocked(job, work.as_mut()));
             let ended = match select(running.as_mut(), limited).await {
                 Either::Left((ended, _)) => ended,
@@ -130,6 +132,18 @@ impl ResidencyService {
         }
     }
 
+    /// Looks up the path of a job's file, if a rule may need it.
+    async fn locate_requester(&self, job: &FileJob) {
+        let is_long = || job.record().is_ok_and(|record| record.size > BRIEF_BYTES_MAX);
+        if job.requester.borrow().is_some()
+            && (self.ctx.shared.rules_stamp().has_paths() || is_long())
+            && let Some(path) = self.files.current_path(&job.partition, job.fid).await
+            && let Some(requester) = job.requester.borrow_mut().as_mut()
+        {
+            requester.path = path;
+        }
+    }
+
     pub(super) async fn run_sync(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
         self.check_bfs_for(job).await?;
         let record = job.record()?;
@@ -159,7 +173,8 @@ impl ResidencyService {
         if self.ctx.shared.rules_stamp().has_rules() && self.is_small(job, &record) {
             let requester = job.requester.borrow().clone();
             let check = || job.record().map(drop);
-            let paid = self.pay_transfer((requester.as_ref(), Kind::Sync), unsynced.bytes, check);
+            let paid =
+                self.limits.pay_transfer((requester.as_ref(), Kind::Sync), unsynced.bytes, check);
             Box::pin(unless_cancelled(job, paid)).await??;
         }
         let Some(session) = self.begin_session(job).await? else { return Ok(()) };

@@ -44,6 +44,17 @@ impl Flushes {
         self.0.borrow().iter().any(|run| !run.progress.borrow().ended)
     }
 
+    fn add(&self, id: u64, caller: Option<u32>) -> Rc<FlushRun> {
+        assert!(self.find(id, caller).is_none(), "a repeated request joins its flush");
+        let run = Rc::new(FlushRun { id, caller, progress: RefCell::default() });
+        let mut runs = self.0.borrow_mut();
+        if runs.len() == FLUSHES_KEPT {
+            runs.pop_front();
+        }
+        runs.push_back(run.clone());
+        run
+    }
+
     fn find(&self, id: u64, caller: Option<u32>) -> Option<Rc<FlushRun>> {
         self.0.borrow().iter().find(|run| (run.id, run.caller) == (id, caller)).cloned()
     }
@@ -65,12 +76,7 @@ impl ResidencyService {
     }
 
     fn start_flush(self: &Rc<Self>, id: u64, caller: Option<u32>) -> Rc<FlushRun> {
-        let run = Rc::new(FlushRun { id, caller, progress: RefCell::default() });
-        let mut runs = self.flushes.0.borrow_mut();
-        if runs.len() == FLUSHES_KEPT {
-            runs.pop_front();
-        }
-        runs.push_back(run.clone());
+        let run = self.flushes.add(id, caller);
         let (this, running) = (self.clone(), run.clone());
         self.ctx.rt.spawn(async move { this.flush(&running.progress).await });
         run

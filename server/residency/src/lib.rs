@@ -113,13 +113,14 @@ pub struct ResidencyService {
     budget: Semaphore,
     /// Buffer budget of read-through, in bytes.
     read_through_budget: Semaphore,
-    limits: limits::Limits,
+    limits: Rc<limits::Limits>,
+    promotions: Rc<auto::Promotions>,
     jobs: region_request::RegionJobs,
     queue: Rc<queue::OperationQueue>,
     marks: marks::Marks,
     blocked: Rc<blocked::BlockedFiles>,
     engine: auto::Engine,
-    flushes: flush::Flushes,
+    flushes: Rc<flush::Flushes>,
     publishing: publishing::Publishing,
     /// Sequence number of the last parity group that this process wrote.
     pg_sequence: Cell<u32>,
@@ -134,6 +135,11 @@ impl ResidencyService {
         let budget = (ctx.pool.stats().total_bytes / POOL_DIVISOR).max(BUDGET_BYTES_MIN);
         let file_ctx = FileContext::from(&ctx);
         let recovery = intent_recovery::IntentRecovery::new(file_ctx.clone(), partitions.clone());
+        let engine = auto::Engine::default();
+        let pressure = engine.pressure.clone();
+        let flushes = Rc::<flush::Flushes>::default();
+        let limits =
+            limits::Limits::new(file_ctx.clone(), pressure.clone(), flushes.clone(), budget);
         Rc::new(Self {
             partitions,
             queue: queue::OperationQueue::new(&ctx, files.clone()),
@@ -143,12 +149,13 @@ impl ResidencyService {
             publishing: publishing::Publishing::default(),
             budget: Semaphore::new(budget),
             read_through_budget: Semaphore::new(budget),
-            limits: limits::Limits::new(&ctx, budget),
+            limits,
+            promotions: auto::Promotions::new(file_ctx.clone(), pressure),
             jobs: region_request::RegionJobs::default(),
             marks: marks::Marks::default(),
             blocked: blocked::BlockedFiles::new(file_ctx.clone()),
-            engine: auto::Engine::default(),
-            flushes: flush::Flushes::default(),
+            engine,
+            flushes,
             pg_sequence: Cell::new(0),
             recovery,
             started: Cell::new(false),

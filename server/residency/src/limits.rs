@@ -6,9 +6,9 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_context::Context;
 use bb_context::pacing::TRANSFERS_MAX;
 use bb_context::payer::{TURN_WAIT_MAX, share_of};
+use bb_files::FileContext;
 use bb_files::throttle::Throttle;
 use bb_proto::accounting::{JOB_BYTES_MAX, clipped};
 use bb_proto::meta::{FileOperation, Residency as Kind};
@@ -18,8 +18,9 @@ use bb_qos::{Cost, FairQueue, FairTurn};
 use bb_runtime::sync::{KeyedSemaphore, Permit};
 use bb_transport::Incoming;
 
-use super::ResidencyService;
+use super::auto::ClusterPressure;
 use super::file_jobs::FileJob;
+use super::flush::Flushes;
 use super::region_request::RegionJob;
 
 /// How often a waiting transfer checks for a cancellation, a full buffer and new rules.
@@ -32,32 +33,40 @@ const WINDOW_BYTES_MAX: u64 = 32 << 20;
 /// A smaller call occupies its thread about as long as one of this size.
 const CALL_BYTES_MIN: u64 = 256 << 10;
 const TRANSFER_TURN_WAIT_MAX: Duration = Duration::from_secs(10);
-/// The transfer of a larger file may outlast a new rule for its directory.
-const BRIEF_BYTES_MAX: u64 = 64 << 20;
 
+/// The rates and the shares of a shard's transfers.
 pub(super) struct Limits {
-    pub throttle: Rc<Throttle>,
+    ctx: FileContext,
+    pressure: Rc<ClusterPressure>,
+    flushes: Rc<Flushes>,
+    throttle: Rc<Throttle>,
     queue: FairQueue,
     /// In front of the node's slots, so that one payer's files do not delay all later ones.
     transfers: KeyedSemaphore<Payer>,
 }
 
 impl Limits {
-    pub fn new(ctx: &Context, budget_bytes: u64) -> Self {
-        Self {
-            throttle: Throttle::new(ctx.into()),
+    pub(super) fn new(
+        ctx: FileContext,
+        pressure: Rc<ClusterPressure>,
+        flushes: Rc<Flushes>,
+        budget_bytes: u64,
+    ) -> Rc<Self> {
+        Rc::new(Self {
+            pressure,
+            flushes,
+            throttle: Throttle::new(ctx.clone()),
             queue: FairQueue::new(&ctx.rt, (budget_bytes / 2).min(WINDOW_BYTES_MAX)),
             transfers: KeyedSemaphore::new(TRANSFERS_MAX as u64),
-        }
+            ctx,
+        })
     }
-}
 
-impl ResidencyService {
     /// A full buffer and a flush lift the users' rules. Their syncs would otherwise wait behind a
     /// throttled operation on the same file.
     fn payer(&self, requester: Option<&Requester>, kind: Kind) -> Payer {
         let is_lifted =
-            || kind == Kind::Sync && self.engine.is_tight() || self.flushes.is_running();
+            || kind == Kind::Sync && self.pressure.is_tight() || self.flushes.is_running();
         match requester.filter(|_| !is_lifted()) {
             None => Payer::SYSTEM,
             Some(Requester { payer, path, .. }) if path.is_empty() => *payer,
@@ -84,7 +93,7 @@ impl ResidencyService {
         if !matches!(message.residency(), Kind::Sync | Kind::Prestage) {
             return None;
         }
-        let payer = Box::pin(self.limits.throttle.file_payer(request)).await;
+        let payer = Box::pin(self.throttle.file_payer(request)).await;
         let uid = request.peer.user(message.uid.unwrap_or(payer.uid));
         let job = clipped(&message.job, JOB_BYTES_MAX).to_owned();
         Some(Requester {
@@ -94,21 +103,9 @@ impl ResidencyService {
         })
     }
 
-    /// Looks up the path of a job's file, if a rule may need it.
-    pub(super) async fn locate_requester(&self, job: &FileJob) {
-        let is_long = || job.record().is_ok_and(|record| record.size > BRIEF_BYTES_MAX);
-        if job.requester.borrow().is_some()
-            && (self.ctx.shared.rules_stamp().has_paths() || is_long())
-            && let Some(path) = self.files.current_path(&job.partition, job.fid).await
-            && let Some(requester) = job.requester.borrow_mut().as_mut()
-        {
-            requester.path = path;
-        }
-    }
-
     pub(super) async fn payer_slot(&self, job: &FileJob) -> Permit {
         let payer = job.requester.borrow().as_ref().map_or(Payer::SYSTEM, |of| of.payer);
-        self.limits.transfers.of(Payer { node: 0, ..payer }).acquire(1).await
+        self.transfers.of(Payer { node: 0, ..payer }).acquire(1).await
     }
 
     /// Completes when a job has a limit of its own. It must then leave its slot to other users.
@@ -134,7 +131,7 @@ impl ResidencyService {
         check: impl Fn() -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         while self.ctx.shared.rules_stamp().has_rules() {
-            let (throttle, payer) = (&self.limits.throttle, self.payer(requester, kind));
+            let (throttle, payer) = (&self.throttle, self.payer(requester, kind));
             let job = requester.filter(|_| payer != Payer::SYSTEM).map_or("", |of| &of.job);
             let gate = throttle.gate(payer, job, false);
             let mut paid = pin!(throttle.pay(&gate, Cost::only(Class::BfsBandwidth, bytes)));
@@ -169,12 +166,12 @@ impl ResidencyService {
     pub(super) async fn transfer_turn(&self, job: &RegionJob, bytes: u64) -> Option<FairTurn> {
         let payer = self.payer(job.request.requester.as_ref(), job.request.residency);
         let share = self.ctx.shared.rules().share(payer);
-        self.limits.queue.enter(share, bytes.max(CALL_BYTES_MIN), TRANSFER_TURN_WAIT_MAX).await
+        self.queue.enter(share, bytes.max(CALL_BYTES_MIN), TRANSFER_TURN_WAIT_MAX).await
     }
 
     /// Like [`Self::transfer_turn`], for a client's read.
     pub(super) async fn read_turn(&self, request: &Incoming, bytes: u64) -> Option<FairTurn> {
         let share = share_of(&self.ctx.shared, request, request.header.uid);
-        self.limits.queue.enter(share, bytes.max(CALL_BYTES_MIN), TURN_WAIT_MAX).await
+        self.queue.enter(share, bytes.max(CALL_BYTES_MIN), TURN_WAIT_MAX).await
     }
 }

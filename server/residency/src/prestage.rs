@@ -167,7 +167,7 @@ impl ResidencyService {
         partition: &Rc<Partition>,
         range: Range,
     ) -> Result<u64, Failure> {
-        self.pay_region(job, partition, range.end - range.start).await?;
+        self.limits.pay_region(job, partition, range.end - range.start).await?;
         let (mut start, mut bytes) = (range.start, 0);
         let mut deadline = None;
         while start < range.end {
@@ -211,7 +211,7 @@ impl ResidencyService {
         let layout = PgLayout::fit(geometry, len, self.ctx.shared.chunk.log2_for(len, 1))
             .with_codec(self.ctx.shared.map().codec);
         let block = layout.block_bytes();
-        let _turn = self.transfer_turn(job, len as u64).await;
+        let _turn = self.limits.transfer_turn(job, len as u64).await;
         let (_permit, data, parity) = self.group_buffers(&layout).await;
         let read = |(index, buffer): (usize, BufMut)| {
             let wanted = block.min(len.saturating_sub(index * block));

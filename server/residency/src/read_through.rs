@@ -91,7 +91,7 @@ impl ResidencyService {
         // Check after the read, so that any truncate that began before the read is seen.
         check_backed(&partition.state(), fid, range, message.only_if_synced)?;
         if got > 0 && capability.rights.allows(Rights::PROMOTE) {
-            self.promote(id, bb_context::payer::payer_of(request));
+            self.promotions.promote(id, bb_context::payer::payer_of(request));
         }
         let here = partition.state().regions.get(id).and_then(|region| region.truncating());
         let zeros_from = here.unwrap_or(u64::MAX).min(file_state.zeros_from);
@@ -130,7 +130,7 @@ impl ResidencyService {
         range: ReadRange,
     ) -> Result<(BufMut, usize), Failure> {
         let len = range.len as usize;
-        let _turn = self.read_turn(request, range.len.into()).await;
+        let _turn = self.limits.read_turn(request, range.len.into()).await;
         // If the BFS hangs, retried reads must not take all buffers. See invariant 14 (no deadlock
         // when full).
         let permit = self

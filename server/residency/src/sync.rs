@@ -100,12 +100,15 @@ impl ResidencyService {
         loop {
             job.check_cancelled()?;
             let mut bytes_max = ROUND_BYTES;
-            if let Some(most) = self.limited_round_bytes(job).map(|most| most.min(ROUND_BYTES)) {
+            if let Some(most) =
+                self.limits.limited_round_bytes(job).map(|most| most.min(ROUND_BYTES))
+            {
                 let planned =
                     |region: &Region| next_dirty_range(region, Range { start, end }, most);
                 let planned = partition.state().regions.get(job.request.id).and_then(planned);
                 bytes_max = planned.map_or(most, |(_, bytes)| bytes);
-                Box::pin(self.pay_region(job, partition, planned.map_or(0, |_| bytes_max))).await?;
+                Box::pin(self.limits.pay_region(job, partition, planned.map_or(0, |_| bytes_max)))
+                    .await?;
             }
             self.recovery.wait_for_range(partition, job).await?;
             let next = self.next_round(job, partition, Range { start, end }, bytes_max).await?;
@@ -291,7 +294,7 @@ impl ResidencyService {
         progress: &RoundProgress,
     ) -> Result<(), Failure> {
         job.check_cancelled()?;
-        let _turn = self.transfer_turn(job, batch.buffer_bytes()).await;
+        let _turn = self.limits.transfer_turn(job, batch.buffer_bytes()).await;
         // Take all buffers of the batch before the first request. See invariant 14 (no deadlock
         // when full).
         let _budget = self.budget.acquire(batch.buffer_bytes().min(2 * BATCH_BYTES)).await;

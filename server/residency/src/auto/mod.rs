@@ -46,6 +46,7 @@ use self::usage::Report;
 pub use self::usage::{NodeSpace, ShardUsage};
 use bb_partition::region::queues::Work;
 
+pub(super) use self::promote::Promotions;
 use super::ResidencyService;
 
 /// Interval between reports while a node's usage changes or work is due.
@@ -59,12 +60,10 @@ type SendReport = Box<dyn Fn(ShardUsage) -> LocalBoxFuture<'static, Option<Repor
 /// The state of a node's engine.
 #[derive(Default)]
 pub(super) struct Engine {
-    /// The pressure of the whole cluster, which is at least that of any target.
-    pressure: Cell<Pressure>,
+    pub pressure: Rc<ClusterPressure>,
     schedule: schedule::Schedule,
     targets: targets::Targets,
     reports: usage::Reports,
-    promotions: promote::Promotions,
     pinned: pinned::PinnedCount,
     census: census::Census,
     aging: aging::Aging,
@@ -72,14 +71,18 @@ pub(super) struct Engine {
     quotas: quota::Enforcement,
 }
 
-impl Engine {
+/// The pressure of the whole cluster, which is at least that of any target. Only the engine sets it.
+#[derive(Default)]
+pub(super) struct ClusterPressure(Cell<Pressure>);
+
+impl ClusterPressure {
     /// Whether writers are about to wait for space.
     pub(super) const fn is_tight(&self) -> bool {
-        self.pressure.get().is_tight
+        self.0.get().is_tight
     }
 
     pub(super) const fn wants_compaction(&self) -> bool {
-        self.pressure.get().compact
+        self.0.get().compact
     }
 }
 
@@ -148,8 +151,9 @@ impl ResidencyService {
     /// Sets the quotas from the coordinator's reply, and starts their work.
     fn follow(self: &Rc<Self>, cluster: Option<Report>, thresholds: Thresholds) {
         let (engine, now, tick) = (&self.engine, self.ctx.rt.now(), self.ctx.shared.tick());
-        let whole = cluster.as_ref().map(|all| engine.pressure.get().next(&all.usage, thresholds));
-        engine.pressure.set(whole.unwrap_or_default());
+        let whole =
+            cluster.as_ref().map(|all| engine.pressure.0.get().next(&all.usage, thresholds));
+        engine.pressure.0.set(whole.unwrap_or_default());
         let needs = cluster.map(|all| all.detail.needs).unwrap_or_default();
         engine.targets.update(&needs, now);
         let (map, partitions) = (self.ctx.shared.map(), self.partitions.all());
@@ -174,7 +178,7 @@ impl ResidencyService {
     /// How long to delay a commit because its space is nearly full. A client has a limited amount
     /// of uncommitted data, so the delay limits its rate.
     pub fn commit_delay(&self, request: &Incoming) -> Option<Duration> {
-        if !self.engine.pressure.get().slows_writers() || request.peer.role != Role::Client {
+        if !self.engine.pressure.0.get().slows_writers() || request.peer.role != Role::Client {
             return None;
         }
         let commit = Commit::decode(&request.body).ok()?;
