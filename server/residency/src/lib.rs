@@ -30,7 +30,6 @@
 //! | `intent_recovery` | intents left by previous primaries |
 //! | `blocked` | files that wait for such intents |
 //! | `read_through` | reads of unbuffered data from the BFS |
-//! | `read_for_primary` | such reads by another server than the region's primary |
 //! | `partitions`, `error` | access to this node's partitions; error conversion |
 //!
 //! Large futures that other crates await are boxed in non-generic `#[inline(never)]` functions. An
@@ -58,7 +57,6 @@ mod partitions;
 mod prestage;
 pub mod publishing;
 mod queue;
-mod read_for_primary;
 mod read_through;
 mod region;
 mod region_request;
@@ -111,10 +109,8 @@ pub struct ResidencyService {
     slice_io: SliceIo,
     /// Buffer budget of sync, prestage and packing, in bytes.
     budget: Semaphore,
-    /// Buffer budget of read-through, in bytes.
-    read_through_budget: Semaphore,
+    reader: read_through::BackingReader,
     limits: Rc<limits::Limits>,
-    promotions: Rc<auto::Promotions>,
     jobs: region_request::RegionJobs,
     queue: Rc<queue::OperationQueue>,
     marks: marks::Marks,
@@ -140,6 +136,15 @@ impl ResidencyService {
         let flushes = Rc::<flush::Flushes>::default();
         let limits =
             limits::Limits::new(file_ctx.clone(), pressure.clone(), flushes.clone(), budget);
+        let promotions = auto::Promotions::new(file_ctx.clone(), pressure.clone());
+        let reader = read_through::BackingReader::new(
+            &ctx,
+            partitions.clone(),
+            files.clone(),
+            limits.clone(),
+            promotions,
+            budget,
+        );
         Rc::new(Self {
             partitions,
             queue: queue::OperationQueue::new(&ctx, files.clone()),
@@ -148,9 +153,8 @@ impl ResidencyService {
             slice_io: SliceIo::default(),
             publishing: publishing::Publishing::default(),
             budget: Semaphore::new(budget),
-            read_through_budget: Semaphore::new(budget),
+            reader,
             limits,
-            promotions: auto::Promotions::new(file_ctx.clone(), pressure),
             jobs: region_request::RegionJobs::default(),
             marks: marks::Marks::default(),
             blocked: blocked::BlockedFiles::new(file_ctx.clone()),
@@ -216,7 +220,7 @@ impl ResidencyService {
                     partition()?;
                     self.serve_operation_status(&request).await
                 }
-                Kind::ReadThrough => self.serve_read_through(&partition()?, &request).await,
+                Kind::ReadThrough => self.reader.serve(&partition()?, &request).await,
                 Kind::RegionOperation => self.serve_region(partition()?, &request).await,
                 Kind::AutoOperation => self.serve_automatic(partition()?, &request).await,
                 Kind::UsageReport => self.serve_usage_report(&request),

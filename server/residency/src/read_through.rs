@@ -1,12 +1,16 @@
 //! Read-through: serves unbuffered data from the BFS. It runs on the region's primary, which is
-//! also the only node that writes that region to the BFS. [`super::read_for_primary`] lets other
+//! also the only node that writes that region to the BFS. [`for_primary`] lets other
 //! servers take a part of the reads.
+
+mod for_primary;
 
 use std::rc::Rc;
 use std::time::Duration;
 
+use bb_context::Context;
 use bb_context::authorize::check_capability;
 use bb_erasure::crc32c;
+use bb_files::{FileContext, FileService};
 use bb_partition::file::quarantine;
 use bb_partition::region::UNKNOWN_RANGE;
 use bb_partition::region::mutation::RegionId;
@@ -18,27 +22,30 @@ use bb_proto::meta::{
 use bb_proto::{
     Capability, Code, Failure, Fid, Kind, PAYLOAD_BYTES_MAX, RegionIndex, Rights, TruncateEpoch,
 };
-use bb_runtime::BufMut;
+use bb_runtime::sync::Semaphore;
+use bb_runtime::{BufMut, BufPool};
 use bb_transport::{Incoming, Response};
 
-use super::{ResidencyService, error};
+use super::auto::Promotions;
+use super::limits::Limits;
+use super::{Partitions, error};
 
 /// How long a read waits for buffer budget. This is shorter than the client's timeout.
 const BUDGET_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The file state that a read-through needs.
-pub(super) struct ReadThroughState {
-    pub bfs_handle: BfsHandle,
+struct ReadThroughState {
+    bfs_handle: BfsHandle,
     region_log2: u32,
     /// Bytes from this offset on read as zeros, because a truncate is in progress.
-    pub zeros_from: u64,
+    zeros_from: u64,
 }
 
 /// A valid range to read.
 #[derive(Clone, Copy)]
-pub(super) struct ReadRange {
-    pub offset: u64,
-    pub len: u32,
+struct ReadRange {
+    offset: u64,
+    len: u32,
 }
 
 fn invalid(why: &str) -> Failure {
@@ -46,7 +53,7 @@ fn invalid(why: &str) -> Failure {
 }
 
 impl ReadRange {
-    pub(super) fn new(offset: u64, len: u32) -> Result<Self, Failure> {
+    fn new(offset: u64, len: u32) -> Result<Self, Failure> {
         if len == 0 || len > PAYLOAD_BYTES_MAX {
             return Err(invalid("the read length is zero or exceeds the maximum payload"));
         }
@@ -62,14 +69,47 @@ impl ReadRange {
     }
 }
 
-pub(super) fn reply_with(buffer: BufMut, is_synced: bool) -> Response {
+fn reply_with(buffer: BufMut, is_synced: bool) -> Response {
     let body = encode(&ReadThroughReply { crc: crc32c(&buffer), is_synced });
     Response { body, payload: vec![buffer.freeze()] }
 }
 
-impl ResidencyService {
-    pub(super) async fn serve_read_through(
-        self: &Rc<Self>,
+/// Serves the reads of unbuffered data.
+pub(super) struct BackingReader {
+    ctx: FileContext,
+    pool: BufPool,
+    partitions: Rc<dyn Partitions>,
+    files: Rc<FileService>,
+    limits: Rc<Limits>,
+    promotions: Rc<Promotions>,
+    /// The bytes of the buffers that reads may hold.
+    budget: Semaphore,
+}
+
+impl BackingReader {
+    pub(super) fn new(
+        ctx: &Context,
+        partitions: Rc<dyn Partitions>,
+        files: Rc<FileService>,
+        limits: Rc<Limits>,
+        promotions: Rc<Promotions>,
+        budget_bytes: u64,
+    ) -> Self {
+        assert!(budget_bytes >= PAYLOAD_BYTES_MAX.into(), "the largest read fits in the budget");
+        let budget = Semaphore::new(budget_bytes);
+        Self {
+            ctx: ctx.into(),
+            pool: ctx.pool.clone(),
+            partitions,
+            files,
+            limits,
+            promotions,
+            budget,
+        }
+    }
+
+    pub(super) async fn serve(
+        &self,
         partition: &Rc<Partition>,
         request: &Incoming,
     ) -> Result<Response, Failure> {
@@ -102,7 +142,7 @@ impl ResidencyService {
     }
 
     /// The region of a range, which must be one of `partition`.
-    pub(super) fn region_of(
+    fn region_of(
         &self,
         partition: &Partition,
         fid: Fid,
@@ -113,7 +153,7 @@ impl ResidencyService {
         let region =
             region.map_err(|_| invalid("the read offset is beyond the last possible region"))?;
         if (range.end() - 1) >> file_state.region_log2 != u64::from(region.0)
-            || self.file_ctx.partition_of(fid, region) != partition.id()
+            || self.ctx.partition_of(fid, region) != partition.id()
         {
             return Err(invalid(
                 "the read crosses a region boundary or belongs to another partition",
@@ -123,7 +163,7 @@ impl ResidencyService {
     }
 
     /// Returns a buffer of the range's length, and the number of bytes that the file has in it.
-    pub(super) async fn read_backing(
+    async fn read_backing(
         &self,
         request: &Incoming,
         bfs_handle: &BfsHandle,
@@ -133,15 +173,12 @@ impl ResidencyService {
         let _turn = self.limits.read_turn(request, range.len.into()).await;
         // If the BFS hangs, retried reads must not take all buffers. See invariant 14 (no deadlock
         // when full).
-        let permit = self
-            .ctx
-            .rt
-            .timeout(BUDGET_TIMEOUT, self.read_through_budget.acquire(u64::from(range.len)))
-            .await;
+        let permit =
+            self.ctx.rt.timeout(BUDGET_TIMEOUT, self.budget.acquire(u64::from(range.len))).await;
         let _permit = permit.map_err(|_| {
             Failure::new(Code::Busy, "too many reads from the backing file system are in flight")
         })?;
-        let mut buffer = self.ctx.pool.alloc(len).await;
+        let mut buffer = self.pool.alloc(len).await;
         buffer.set_len(len);
         let read = self.ctx.bfs.read(bfs_handle, range.offset, buffer).await;
         let (mut buffer, got) = error::confirm(&*self.ctx.bfs, read, "read").await?;
@@ -150,10 +187,10 @@ impl ResidencyService {
     }
 
     /// Reads the state from the file's record, locally or by a request to its partition.
-    pub(super) async fn read_through_state(&self, fid: Fid) -> Result<ReadThroughState, Failure> {
+    async fn read_through_state(&self, fid: Fid) -> Result<ReadThroughState, Failure> {
         let stale =
             || Failure::new(Code::StaleFile, "the server has no record of the file; open it again");
-        let owner = self.file_ctx.partition_of(fid, RegionIndex(0));
+        let owner = self.ctx.partition_of(fid, RegionIndex(0));
         if let Some(partition) = self.partitions.get(owner) {
             let state = partition.state();
             quarantine::check(&self.ctx.shared.map(), &state, fid)?;
@@ -171,7 +208,7 @@ impl ResidencyService {
             });
         }
         let query = FileStat { fid: fid.into(), ..FileStat::default() };
-        let file: FileState = self.file_ctx.call(Kind::FileStat, owner, &query).await?;
+        let file: FileState = self.ctx.call(Kind::FileStat, owner, &query).await?;
         let Some(bfs_handle) = file.binding else {
             let is_quarantined = file.known || quarantine::applies(&self.ctx.shared.map(), owner);
             return Err(if is_quarantined { quarantine::refusal() } else { stale() });
@@ -181,7 +218,7 @@ impl ResidencyService {
             // truncate's own size.
             let after = Some(file.epoch.saturating_sub(1));
             let query = FileStat { truncates_after: after, ..query };
-            let truncate: FileState = self.file_ctx.call(Kind::FileStat, owner, &query).await?;
+            let truncate: FileState = self.ctx.call(Kind::FileStat, owner, &query).await?;
             if truncate.truncating { truncate.size } else { u64::MAX }
         } else {
             u64::MAX
@@ -192,7 +229,7 @@ impl ResidencyService {
 }
 
 /// Fails if the BFS must not supply the range.
-pub(super) fn check_backed(
+fn check_backed(
     state: &PartitionState,
     fid: Fid,
     range: ReadRange,

@@ -15,8 +15,8 @@ use bb_proto::meta::{Attributes, BackingVersion, ReadPermit, ReadThrough, decode
 use bb_proto::{Capability, Code, Failure, Kind, PAYLOAD_BYTES_MAX, Rights, ServiceClass};
 use bb_transport::{Incoming, Outgoing, Response};
 
-use super::read_through::{ReadRange, check_backed};
-use super::{ResidencyService, error};
+use super::{BackingReader, ReadRange, check_backed};
+use crate::error;
 
 /// This is shorter than the client's timeout.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -29,7 +29,7 @@ const fn version_of(found: &Attributes) -> BackingVersion {
     BackingVersion { size: found.size, mtime_ns: found.mtime_ns, ctime_ns: found.ctime_ns }
 }
 
-impl ResidencyService {
+impl BackingReader {
     /// Reads a range in place of the primary of `region`.
     pub(super) async fn read_for_primary(
         &self,
@@ -52,7 +52,7 @@ impl ResidencyService {
             encode(&question),
         );
         let ctx = &self.ctx;
-        let primary = self.file_ctx.partition_of(capability.fid, bb_proto::RegionIndex(region));
+        let primary = self.ctx.partition_of(capability.fid, bb_proto::RegionIndex(region));
         let answer = ctx.shared.call_primary(&ctx.rt, &*ctx.caller, primary, question).await;
         let permit: ReadPermit =
             decode(&answer.map_err(|error| refusal(&error.to_string()))?.body)?;
@@ -63,7 +63,7 @@ impl ResidencyService {
         }
         let (mut buffer, got) = self.read_backing(request, &permit.bfs_handle, range).await?;
         buffer[got..].fill(0);
-        Ok(super::read_through::reply_with(buffer, false))
+        Ok(super::reply_with(buffer, false))
     }
 
     /// On the region's primary: allows another server to read a range.
@@ -85,7 +85,7 @@ impl ResidencyService {
         if here.is_some() || file_state.zeros_from != u64::MAX {
             return Err(refusal("the file is being truncated"));
         }
-        if !self.file_ctx.is_settled(found.ctime_ns) {
+        if !self.ctx.is_settled(found.ctime_ns) {
             return Err(refusal("the file has just changed"));
         }
         let permit = ReadPermit { bfs_handle: file_state.bfs_handle, version: version_of(&found) };
