@@ -14,7 +14,7 @@ use bb_partition::region::fragment_map::ExtentLocation;
 use bb_partition::region::is_packable;
 use bb_partition::region::mutation::RegionId;
 use bb_pgio::ReadOptions;
-use bb_proto::{Capability, Failure, Fid, PgBody, PgDescriptor, PgId, Rights, SessionId};
+use bb_proto::{Failure, Fid, PgBody, PgDescriptor, PgId};
 use futures_util::stream::{self, StreamExt};
 
 use super::ResidencyService;
@@ -104,9 +104,9 @@ impl ResidencyService {
         let map = self.ctx.shared.map();
         let first = survivors(partition, id, from, 1).pop();
         let slice = first.and_then(|first| slice_of(&map, &first.descriptor));
-        let own = slice.map(|slice| self.slice_io.get(&self.ctx, slice));
-        let io = own.as_deref().unwrap_or(&self.io);
-        let geometry = self.geometry_for(io)?;
+        let own = slice.map(|slice| self.groups.io_of(slice));
+        let io = own.as_deref().unwrap_or(self.groups.io());
+        let geometry = self.groups.geometry_for(io)?;
         let mut survivors = survivors(partition, id, from, window_of(geometry));
         let alike = survivors.iter().take_while(|one| slice_of(&map, &one.descriptor) == slice);
         survivors.truncate(alike.count());
@@ -133,16 +133,8 @@ impl ResidencyService {
         survivor: &Survivor,
     ) -> Result<PackedFragment, Failure> {
         let Survivor { descriptor, offset, pg_offset, len } = survivor;
-        let capability =
-            Capability { session: SessionId(0), fid, rights: Rights::SERVER, signature: [0; 16] };
-        let fetch = self.io.reclaim.fetch(
-            &capability,
-            descriptor,
-            *pg_offset,
-            *len,
-            ReadOptions::default(),
-        );
-        let (chunks, _) = fetch.await.map_err(|error| super::error::from_read(&error))?;
+        let read = self.groups.read(fid, descriptor, *pg_offset, *len, ReadOptions::default());
+        let chunks = read.await.map_err(|error| crate::error::from_read(&error))?;
         let mut bytes = vec![0; *len];
         copy(&chunks, *pg_offset, &mut bytes);
         Ok(PackedFragment {

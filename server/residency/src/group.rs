@@ -1,21 +1,26 @@
-//! Writes and commits the parity groups that a server creates for prestage, packing and
-//! compaction.
+//! Reads parity groups for sync and compaction. Writes and commits the groups that a server creates
+//! for prestage, packing and compaction.
 
+use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bb_context::Context;
+use bb_erasure::Geometry;
 use bb_partition::Partition;
-use bb_pgio::{PgIo, PgLayout, Sealed, WriteError};
+use bb_pgio::{PgIo, PgLayout, PgSlice, ReadError, ReadOptions, Sealed, View, WriteError};
 use bb_proto::{
-    Capability, Code, Commit, Failure, Fid, Fragment, Kind, OpId, PgId, Rights, ServiceClass,
-    SessionId, Tick, TruncateEpoch,
+    Capability, Code, Commit, Failure, Fid, Fragment, Kind, OpId, PgDescriptor, PgId, Rights,
+    ServiceClass, SessionId, Tick, TruncateEpoch,
 };
-use bb_runtime::sync::Permit;
+use bb_runtime::sync::{Permit, Semaphore};
 use bb_runtime::{BufMut, Instant};
 use bb_transport::{CallError, Outgoing};
 
+use super::batch::{BATCH_BYTES, ExtentBatch};
+use super::error;
+use super::group_io::{GroupIo, SliceIo};
 use super::region::BUSY_TIMEOUT;
-use super::{ResidencyService, error};
 
 /// Timeout of one commit request.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -36,7 +41,83 @@ pub(super) struct GroupContents {
     pub fragments: Vec<Fragment>,
 }
 
-impl ResidencyService {
+/// The parity group I/O of a shard's residency operations.
+pub(super) struct Groups {
+    ctx: Context,
+    io: GroupIo,
+    slice_io: SliceIo,
+    /// The bytes of the buffers that sync, prestage and packing may hold.
+    budget: Semaphore,
+    /// Sequence number of the last parity group that this process wrote.
+    pg_sequence: Cell<u32>,
+}
+
+impl Groups {
+    pub(super) fn new(ctx: Context, budget_bytes: u64) -> Rc<Self> {
+        let view: Rc<dyn View> = ctx.shared.clone();
+        Rc::new(Self {
+            io: GroupIo::new(&ctx, &view),
+            slice_io: SliceIo::default(),
+            budget: Semaphore::new(budget_bytes),
+            pg_sequence: Cell::new(0),
+            ctx,
+        })
+    }
+
+    /// The I/O that writes to any node.
+    pub(super) const fn io(&self) -> &GroupIo {
+        &self.io
+    }
+
+    /// The I/O that writes only to the nodes of `slice`.
+    pub(super) fn io_of(&self, slice: &str) -> Rc<GroupIo> {
+        self.slice_io.get(&self.ctx, slice)
+    }
+
+    /// The geometry for new groups, reduced if fewer devices are available. Too few devices gives
+    /// `Busy` and not `NoSpace`, because most are only temporarily offline.
+    pub(super) fn stage_geometry(&self) -> Result<Geometry, Failure> {
+        self.geometry_for(&self.io)
+    }
+
+    /// The geometry of a group that `io` writes now.
+    pub(super) fn geometry_for(&self, io: &GroupIo) -> Result<Geometry, Failure> {
+        let map = self.ctx.shared.map();
+        let small = |count: u32| u8::try_from(count).unwrap_or(u8::MAX);
+        let wanted = Geometry::new(small(map.data), small(map.parity));
+        let wanted = wanted.map_err(|error| Failure::new(Code::Invalid, error.to_string()))?;
+        io.background.usable_geometry(wanted).ok_or_else(|| {
+            Failure::new(Code::Busy, "too few devices are available to write a parity group")
+        })
+    }
+
+    /// Reads `len` bytes at `pg_offset` of a group of the file.
+    pub(super) async fn read(
+        &self,
+        fid: Fid,
+        descriptor: &PgDescriptor,
+        pg_offset: usize,
+        len: usize,
+        options: ReadOptions,
+    ) -> Result<Vec<PgSlice>, ReadError> {
+        let capability =
+            Capability { session: SessionId(0), fid, rights: Rights::SERVER, signature: [0; 16] };
+        let fetched = self.io.reclaim.fetch(&capability, descriptor, pg_offset, len, options).await;
+        fetched.map(|(chunks, _report)| chunks)
+    }
+
+    /// Acquires the budget and all buffers of a sync's batch before its first request. See
+    /// invariant 14 (no deadlock when full).
+    pub(super) async fn batch_buffers(&self, batch: &ExtentBatch) -> (Permit, Vec<BufMut>) {
+        let permit = self.budget.acquire(batch.buffer_bytes().min(2 * BATCH_BYTES)).await;
+        let sizes: Vec<usize> = batch.spans.iter().map(|span| span.len).collect();
+        let mut buffers = self.io.reclaim.take_buffers(&sizes).await;
+        for (buffer, size) in buffers.iter_mut().zip(&sizes) {
+            buffer.set_len(*size);
+        }
+        (permit, buffers)
+    }
+
     /// Acquires the budget and all data and parity buffers of a group before its first request. See
     /// invariant 14 (no deadlock when full).
     pub(super) async fn group_buffers(
@@ -72,6 +153,10 @@ impl ResidencyService {
         sealed: &Sealed,
         contents: &GroupContents,
     ) -> Result<(), Failure> {
+        assert!(
+            contents.stage == OpId(0) || contents.packed.is_empty(),
+            "a group is prestaged or packed, never both"
+        );
         let (session, fid) = (self.own_session(), contents.fid);
         let capability = Capability { session, fid, rights: Rights::SERVER, signature: [0; 16] };
         let deadline = self.ctx.rt.now() + BUSY_TIMEOUT;
@@ -138,8 +223,8 @@ impl ResidencyService {
 
     /// The session id for the groups that this process writes: bit 63, then 23 bits of the node and
     /// 40 of its incarnation. One sequence counter serves all operations of a shard, and other
-    /// shards have other homes, so no group id is used twice. Client session ids are hashes, so a collision with one is as
-    /// unlikely as between two clients.
+    /// shards have other homes, so no group id is used twice. Client session ids are hashes, so a
+    /// collision with one is as unlikely as between two clients.
     fn own_session(&self) -> SessionId {
         let shared = &self.ctx.shared;
         let node = u64::from(shared.node.0 & 0x7F_FFFF);

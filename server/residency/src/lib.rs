@@ -26,7 +26,7 @@
 //! | `prestage` | prestage of a region |
 //! | `pack` | packing inline groups into full parity groups |
 //! | `compact` | reclaiming mostly overwritten parity groups |
-//! | `group`, `group_io` | writing parity groups for prestage, packing and compaction |
+//! | `group`, `group_io` | reading and writing parity groups |
 //! | `intent_recovery` | intents left by previous primaries |
 //! | `blocked` | files that wait for such intents |
 //! | `read_through` | reads of unbuffered data from the BFS |
@@ -74,14 +74,10 @@ use std::time::Duration;
 
 use bb_context::Context;
 use bb_files::{FileContext, FileService};
-use bb_pgio::View;
 use bb_proto::{Failure, Kind};
 use bb_runtime::boxed;
-use bb_runtime::sync::Semaphore;
 use bb_transport::{Incoming, Response};
 use futures_util::future::LocalBoxFuture;
-
-use self::group_io::{GroupIo, SliceIo};
 
 pub use self::auto::{NodeSpace, ShardUsage};
 pub use self::file_requests::PAGE_OPERATIONS;
@@ -105,10 +101,7 @@ pub struct ResidencyService {
     file_ctx: FileContext,
     partitions: Rc<dyn Partitions>,
     files: Rc<FileService>,
-    io: GroupIo,
-    slice_io: SliceIo,
-    /// Buffer budget of sync, prestage and packing, in bytes.
-    budget: Semaphore,
+    groups: Rc<group::Groups>,
     reader: read_through::BackingReader,
     limits: Rc<limits::Limits>,
     jobs: region_request::RegionJobs,
@@ -118,8 +111,6 @@ pub struct ResidencyService {
     engine: auto::Engine,
     flushes: Rc<flush::Flushes>,
     publishing: publishing::Publishing,
-    /// Sequence number of the last parity group that this process wrote.
-    pg_sequence: Cell<u32>,
     recovery: Rc<intent_recovery::IntentRecovery>,
     started: Cell<bool>,
 }
@@ -127,7 +118,6 @@ pub struct ResidencyService {
 impl ResidencyService {
     /// Creates the service with no jobs.
     pub fn new(ctx: Context, partitions: Rc<dyn Partitions>, files: Rc<FileService>) -> Rc<Self> {
-        let view: Rc<dyn View> = ctx.shared.clone();
         let budget = (ctx.pool.stats().total_bytes / POOL_DIVISOR).max(BUDGET_BYTES_MIN);
         let file_ctx = FileContext::from(&ctx);
         let recovery = intent_recovery::IntentRecovery::new(file_ctx.clone(), partitions.clone());
@@ -145,14 +135,13 @@ impl ResidencyService {
             promotions,
             budget,
         );
+        let groups = group::Groups::new(ctx.clone(), budget);
         Rc::new(Self {
             partitions,
             queue: queue::OperationQueue::new(&ctx, files.clone()),
             files,
-            io: GroupIo::new(&ctx, &view),
-            slice_io: SliceIo::default(),
+            groups,
             publishing: publishing::Publishing::default(),
-            budget: Semaphore::new(budget),
             reader,
             limits,
             jobs: region_request::RegionJobs::default(),
@@ -160,7 +149,6 @@ impl ResidencyService {
             blocked: blocked::BlockedFiles::new(file_ctx.clone()),
             engine,
             flushes,
-            pg_sequence: Cell::new(0),
             recovery,
             started: Cell::new(false),
             ctx,
@@ -170,7 +158,7 @@ impl ResidencyService {
 
     /// Blocks that this process reconstructed because it could not read them.
     pub fn reconstructed_blocks(&self) -> u64 {
-        self.io.reclaim.stats().reconstructed
+        self.groups.io().reclaim.stats().reconstructed
     }
 
     /// Starts the background tasks. Call it once, before serving requests.

@@ -21,6 +21,7 @@ use bb_runtime::{Backoff, Buf, BufMut};
 use futures_util::stream::{self, StreamExt};
 
 use super::group::GroupContents;
+use super::group_io::GroupIo;
 use super::{ResidencyService, error};
 
 /// Maximum number of groups packed into one. The commit lists each of them.
@@ -104,19 +105,19 @@ impl ResidencyService {
         id: RegionId,
         groups_min: usize,
     ) -> Result<u64, Failure> {
-        let geometry = self.stage_geometry()?;
+        let geometry = self.groups.stage_geometry()?;
         let packing = Packing::collect(partition, id, geometry);
         let Some(packing) = packing.filter(|packing| packing.groups().len() >= groups_min) else {
             return Ok(0);
         };
-        self.write_packing(&self.io, partition, &packing, geometry, 0).await
+        self.write_packing(self.groups.io(), partition, &packing, geometry, 0).await
     }
 
     /// Writes and commits the new group, and returns the size of its data. It may use the devices'
     /// reserve if it takes less space than `freed_bytes`.
     pub(super) async fn write_packing(
         &self,
-        io: &super::GroupIo,
+        io: &GroupIo,
         partition: &Rc<Partition>,
         packing: &Packing,
         geometry: Geometry,
@@ -134,10 +135,10 @@ impl ResidencyService {
         let layout = PgLayout::fit(geometry, len, chunk).with_codec(self.ctx.shared.map().codec);
         let takes_bytes = (layout.block_bytes() * layout.geometry.total()) as u64;
         let io = if takes_bytes < freed_bytes { &io.reclaim } else { &io.background };
-        let (_permit, data, parity) = self.group_buffers(&layout).await;
+        let (_permit, data, parity) = self.groups.group_buffers(&layout).await;
         let data = packing.fill(data, layout.block_bytes());
         let sealed = Sealed::new(layout, data, parity).map_err(|e| error::from_write(&e))?;
-        self.write_group(io, partition, &sealed, &packing.contents()).await?;
+        self.groups.write_group(io, partition, &sealed, &packing.contents()).await?;
         Ok(len as u64)
     }
 }

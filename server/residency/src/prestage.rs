@@ -103,7 +103,7 @@ impl ResidencyService {
     }
 
     async fn stage_all(&self, job: &RegionJob, partition: &Rc<Partition>) -> Result<u64, Failure> {
-        let window = window_of(self.stage_geometry()?);
+        let window = window_of(self.groups.stage_geometry()?);
         let failure: RefCell<Option<Failure>> = RefCell::default();
         let stage = |range: Range| {
             let failure = &failure;
@@ -142,23 +142,6 @@ impl ResidencyService {
         Err(Failure::errno(libc::ENOSPC, why))
     }
 
-    /// The geometry for new groups, reduced if fewer devices are available. Too few devices gives
-    /// `Busy` and not `NoSpace`, because most are only temporarily offline.
-    pub(super) fn stage_geometry(&self) -> Result<Geometry, Failure> {
-        self.geometry_for(&self.io)
-    }
-
-    /// The geometry of a group that `io` writes now.
-    pub(super) fn geometry_for(&self, io: &super::GroupIo) -> Result<Geometry, Failure> {
-        let map = self.ctx.shared.map();
-        let small = |count: u32| u8::try_from(count).unwrap_or(u8::MAX);
-        let wanted = Geometry::new(small(map.data), small(map.parity));
-        let wanted = wanted.map_err(|e| Failure::new(Code::Invalid, e.to_string()))?;
-        io.background.usable_geometry(wanted).ok_or_else(|| {
-            Failure::new(Code::Busy, "too few devices are available to write a parity group")
-        })
-    }
-
     /// Prestages one range. It becomes one group, unless devices were lost since the range was
     /// planned.
     async fn stage_range(
@@ -171,7 +154,7 @@ impl ResidencyService {
         let (mut start, mut bytes) = (range.start, 0);
         let mut deadline = None;
         while start < range.end {
-            let geometry = self.stage_geometry()?;
+            let geometry = self.groups.stage_geometry()?;
             let window = window_of(geometry);
             let end = range.end.min((start / window + 1) * window);
             match self.stage_group(job, partition, geometry, Range { start, end }).await {
@@ -186,7 +169,7 @@ impl ResidencyService {
                     // map shows that or they are back.
                     let until = *deadline.get_or_insert(self.ctx.rt.now() + NO_SPACE_TIMEOUT);
                     self.ctx.rt.sleep(NO_SPACE_RETRY_INTERVAL).await;
-                    let shrank = self.stage_geometry()?.total() < geometry.total();
+                    let shrank = self.groups.stage_geometry()?.total() < geometry.total();
                     if !shrank && self.ctx.rt.now() >= until {
                         return Err(failure);
                     }
@@ -212,7 +195,7 @@ impl ResidencyService {
             .with_codec(self.ctx.shared.map().codec);
         let block = layout.block_bytes();
         let _turn = self.limits.transfer_turn(job, len as u64).await;
-        let (_permit, data, parity) = self.group_buffers(&layout).await;
+        let (_permit, data, parity) = self.groups.group_buffers(&layout).await;
         let read = |(index, buffer): (usize, BufMut)| {
             let wanted = block.min(len.saturating_sub(index * block));
             self.read_block(job, range.start + (index * block) as u64, buffer, block, wanted)
@@ -244,7 +227,9 @@ impl ResidencyService {
             packed: Vec::new(),
             fragments: vec![Fragment { offset: range.start, pg_offset: 0, len }],
         };
-        self.write_group(&self.io.background, partition, &sealed, &contents).await?;
+        self.groups
+            .write_group(&self.groups.io().background, partition, &sealed, &contents)
+            .await?;
         Ok(used as u64)
     }
 

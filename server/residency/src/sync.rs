@@ -30,15 +30,12 @@ use bb_pgio::{ReadError, ReadOptions};
 use bb_proto::meta::{
     FragmentState, PgStatus, PgStatusReply, RegionOperationReply, decode, encode,
 };
-use bb_proto::{
-    Capability, Code, Failure, Fragment, Kind, PgDescriptor, Reader, RegionIndex, Rights,
-    ServiceClass, SessionId,
-};
+use bb_proto::{Code, Failure, Fragment, Kind, PgDescriptor, Reader, RegionIndex, ServiceClass};
 use bb_runtime::{Buf, BufMut};
 use bb_transport::Outgoing;
 use futures_util::stream::{self, StreamExt};
 
-use super::batch::{BATCH_BYTES, ExtentBatch, PgRead, SyncExtent, SyncRound, runs, written};
+use super::batch::{ExtentBatch, PgRead, SyncExtent, SyncRound, runs, written};
 use super::partitions::{change, change_with_retry};
 use super::region_request::RegionJob;
 use super::{ResidencyService, error};
@@ -295,14 +292,7 @@ impl ResidencyService {
     ) -> Result<(), Failure> {
         job.check_cancelled()?;
         let _turn = self.limits.transfer_turn(job, batch.buffer_bytes()).await;
-        // Take all buffers of the batch before the first request. See invariant 14 (no deadlock
-        // when full).
-        let _budget = self.budget.acquire(batch.buffer_bytes().min(2 * BATCH_BYTES)).await;
-        let sizes: Vec<usize> = batch.spans.iter().map(|span| span.len).collect();
-        let mut buffers = self.io.reclaim.take_buffers(&sizes).await;
-        for (buffer, size) in buffers.iter_mut().zip(&sizes) {
-            buffer.set_len(*size);
-        }
+        let (_budget, buffers) = self.groups.batch_buffers(batch).await;
         let buffers = RefCell::new(buffers);
         let fill = |read: PgRead| {
             let buffers = &buffers;
@@ -352,14 +342,17 @@ impl ResidencyService {
         buffers: &RefCell<Vec<BufMut>>,
     ) -> Result<bool, Failure> {
         let descriptor = &round.groups[read.group];
-        let mut result = self.fetch(job, descriptor, read, ReadOptions::default()).await;
+        let fid = job.request.id.fid;
+        let from = read.from as usize;
+        let len = (read.to - read.from) as usize;
+        let mut result = self.groups.read(fid, descriptor, from, len, ReadOptions::default()).await;
         if matches!(result, Err(ReadError::Stale)) {
             let Some(newer) = self.refresh_descriptor(job, partition, read, descriptor).await?
             else {
                 return Ok(false);
             };
             let confirmed = ReadOptions { stale_is_missing: true };
-            result = self.fetch(job, &newer, read, confirmed).await;
+            result = self.groups.read(fid, &newer, from, len, confirmed).await;
         }
         let chunks = match result {
             Ok(chunks) => chunks,
@@ -375,24 +368,6 @@ impl ResidencyService {
             copy(&chunks, extent.fragment.pg_offset as usize, out);
         }
         Ok(true)
-    }
-
-    async fn fetch(
-        &self,
-        job: &RegionJob,
-        descriptor: &PgDescriptor,
-        read: &PgRead,
-        options: ReadOptions,
-    ) -> Result<Vec<bb_pgio::PgSlice>, ReadError> {
-        let capability = Capability {
-            session: SessionId(0),
-            fid: job.request.id.fid,
-            rights: Rights::SERVER,
-            signature: [0; 16],
-        };
-        let (from, len) = (read.from as usize, (read.to - read.from) as usize);
-        let fetched = self.io.reclaim.fetch(&capability, descriptor, from, len, options).await;
-        fetched.map(|(chunks, _report)| chunks)
     }
 
     /// Handles a `Stale` reply from a member. If the fragment is still current, fetches the group's
