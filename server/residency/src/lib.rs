@@ -25,7 +25,6 @@
 //! | `lost` | counting and discarding lost data |
 //! | `prestage` | prestage of a region |
 //! | `pack` | packing inline groups into full parity groups |
-//! | `compact` | reclaiming mostly overwritten parity groups |
 //! | `group`, `group_io` | reading and writing parity groups |
 //! | `intent_recovery` | intents left by previous primaries |
 //! | `blocked` | files that wait for such intents |
@@ -38,7 +37,6 @@
 mod auto;
 mod batch;
 mod blocked;
-mod compact;
 mod discard;
 mod error;
 mod external_change;
@@ -106,7 +104,8 @@ pub struct ResidencyService {
     limits: Rc<limits::Limits>,
     jobs: region_request::RegionJobs,
     queue: Rc<queue::OperationQueue>,
-    marks: marks::Marks,
+    marks: Rc<marks::Marks>,
+    packer: pack::Packer,
     blocked: Rc<blocked::BlockedFiles>,
     engine: auto::Engine,
     flushes: Rc<flush::Flushes>,
@@ -136,6 +135,14 @@ impl ResidencyService {
             budget,
         );
         let groups = group::Groups::new(ctx.clone(), budget);
+        let marks = Rc::<marks::Marks>::default();
+        let packer = pack::Packer::new(
+            file_ctx.clone(),
+            partitions.clone(),
+            groups.clone(),
+            marks.clone(),
+            pressure,
+        );
         Rc::new(Self {
             partitions,
             queue: queue::OperationQueue::new(&ctx, files.clone()),
@@ -145,7 +152,8 @@ impl ResidencyService {
             reader,
             limits,
             jobs: region_request::RegionJobs::default(),
-            marks: marks::Marks::default(),
+            marks,
+            packer,
             blocked: blocked::BlockedFiles::new(file_ctx.clone()),
             engine,
             flushes,
@@ -177,9 +185,9 @@ impl ResidencyService {
             }
         });
         let this = self.clone();
-        self.ctx.rt.spawn(async move { this.pack_loop().await });
+        self.ctx.rt.spawn(async move { this.packer.pack_loop().await });
         let this = self.clone();
-        self.ctx.rt.spawn(async move { this.compact_loop().await });
+        self.ctx.rt.spawn(async move { this.packer.compact_loop().await });
         let (rt, bfs) = (self.ctx.rt.clone(), self.ctx.bfs.clone());
         self.ctx.rt.spawn(async move {
             loop {

@@ -5,10 +5,13 @@
 //! inline groups of one region into one group of full blocks. Data that is overwritten meanwhile
 //! keeps its new value. See invariant 9 (sync against writes).
 
+mod compact;
+
 use std::rc::Rc;
 use std::time::Duration;
 
 use bb_erasure::Geometry;
+use bb_files::FileContext;
 use bb_partition::Partition;
 use bb_partition::pg::mutation::InlineBytes;
 use bb_partition::region::fragment_map::ExtentLocation;
@@ -20,12 +23,14 @@ use bb_proto::{Failure, Fid, Fragment, OpId, PG_DATA_BYTES_MAX, PgId, TruncateEp
 use bb_runtime::{Backoff, Buf, BufMut};
 use futures_util::stream::{self, StreamExt};
 
-use super::group::GroupContents;
+use super::auto::ClusterPressure;
+use super::group::{GroupContents, Groups};
 use super::group_io::GroupIo;
-use super::{ResidencyService, error};
+use super::marks::Marks;
+use super::{Partitions, error};
 
 /// Maximum number of groups packed into one. The commit lists each of them.
-pub(super) const GROUPS_MAX: usize = 2048;
+const GROUPS_MAX: usize = 2048;
 /// Maximum number of new groups in flight.
 const PACKS_IN_FLIGHT: usize = 2;
 /// Initial backoff after a pass that packed nothing although memory is above the high watermark.
@@ -34,22 +39,41 @@ const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// A fragment that moves to a new group. Its data is `len` bytes at `from` in `bytes`.
-pub(super) struct PackedFragment {
-    pub pg: PgId,
-    pub offset: u64,
-    pub bytes: InlineBytes,
-    pub from: usize,
-    pub len: usize,
+struct PackedFragment {
+    pg: PgId,
+    offset: u64,
+    bytes: InlineBytes,
+    from: usize,
+    len: usize,
 }
 
 /// The fragments of a region that form one new group, in file order.
-pub(super) struct Packing {
-    pub fid: Fid,
-    pub epoch: TruncateEpoch,
-    pub parts: Vec<PackedFragment>,
+struct Packing {
+    fid: Fid,
+    epoch: TruncateEpoch,
+    parts: Vec<PackedFragment>,
 }
 
-impl ResidencyService {
+/// Moves buffered data to new groups, by packing and by compaction.
+pub(super) struct Packer {
+    ctx: FileContext,
+    partitions: Rc<dyn Partitions>,
+    groups: Rc<Groups>,
+    marks: Rc<Marks>,
+    pressure: Rc<ClusterPressure>,
+}
+
+impl Packer {
+    pub(super) fn new(
+        ctx: FileContext,
+        partitions: Rc<dyn Partitions>,
+        groups: Rc<Groups>,
+        marks: Rc<Marks>,
+        pressure: Rc<ClusterPressure>,
+    ) -> Self {
+        Self { ctx, partitions, groups, marks, pressure }
+    }
+
     /// Packs whenever inline groups exceed their high watermark. Never returns.
     pub(super) async fn pack_loop(&self) {
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
@@ -115,7 +139,7 @@ impl ResidencyService {
 
     /// Writes and commits the new group, and returns the size of its data. It may use the devices'
     /// reserve if it takes less space than `freed_bytes`.
-    pub(super) async fn write_packing(
+    async fn write_packing(
         &self,
         io: &GroupIo,
         partition: &Rc<Partition>,
@@ -123,6 +147,7 @@ impl ResidencyService {
         geometry: Geometry,
         freed_bytes: u64,
     ) -> Result<u64, Failure> {
+        assert!(packing.parts.len() <= GROUPS_MAX, "one commit lists all packed groups");
         // In a new group, outdated data would no longer be recognized.
         if let Some(outdated) = OutdatedGroups::of(&self.ctx.shared, partition.id())
             && packing.parts.iter().any(|part| outdated.contain(part.pg))

@@ -17,10 +17,9 @@ use bb_pgio::ReadOptions;
 use bb_proto::{Failure, Fid, PgBody, PgDescriptor, PgId};
 use futures_util::stream::{self, StreamExt};
 
-use super::ResidencyService;
-use super::pack::{GROUPS_MAX, PackedFragment, Packing};
-use super::prestage::window_of;
-use super::sync::copy;
+use super::{GROUPS_MAX, PackedFragment, Packer, Packing};
+use crate::prestage::window_of;
+use crate::sync::copy;
 
 /// Interval between passes.
 const PASS_INTERVAL: Duration = Duration::from_millis(200);
@@ -38,13 +37,13 @@ struct Survivor {
     len: usize,
 }
 
-impl ResidencyService {
+impl Packer {
     /// Compacts while the engine wants it. Never returns.
-    pub(super) async fn compact_loop(&self) {
+    pub(crate) async fn compact_loop(&self) {
         let mut interval = PASS_INTERVAL;
         loop {
             self.ctx.rt.sleep(interval).await;
-            if self.engine.pressure.wants_compaction() {
+            if self.pressure.wants_compaction() {
                 let is_stuck = self.compact_pass().await;
                 interval = if is_stuck { (interval * 2).min(BACKOFF_MAX) } else { PASS_INTERVAL };
             }
@@ -57,7 +56,7 @@ impl ResidencyService {
         let (mut has_moved, mut has_failed) = (false, false);
         for partition in self.partitions.all() {
             let mut after = None;
-            while self.engine.pressure.wants_compaction() && partition.serves() {
+            while self.pressure.wants_compaction() && partition.serves() {
                 let Some((fid, bytes)) = partition.state().pgs.overwritten().next(after) else {
                     break;
                 };
