@@ -453,6 +453,24 @@ impl ResidencyService {
         Ok(())
     }
 
+    /// Refuses a prestage that not even an empty buffer could hold, before it displaces other data.
+    fn check_fits(&self, bytes: u64) -> Result<(), Failure> {
+        let map = self.ctx.shared.map();
+        let devices = map.devices.iter().filter(|device| !device.retired);
+        let capacity = devices.map(|device| device.capacity_bytes).fold(0, u64::saturating_add);
+        let capacity = capacity / u64::from(map.data + map.parity).max(1) * u64::from(map.data);
+        if bytes <= capacity {
+            return Ok(());
+        }
+        let why = format!(
+            "the prestage needs {} MiB, holes included, but the whole buffer holds {} MiB without \
+             its parity; the file can be read without a prestage",
+            bytes.div_ceil(1 << 20),
+            capacity >> 20
+        );
+        Err(Failure::errno(libc::ENOSPC, why))
+    }
+
     async fn run_purge(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
         self.check_bfs_for(job).await?;
         let record = job.record()?;

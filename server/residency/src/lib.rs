@@ -52,7 +52,6 @@ mod lost;
 mod marks;
 mod pack;
 mod partitions;
-mod prestage;
 pub mod publishing;
 mod queue;
 mod read_through;
@@ -61,7 +60,6 @@ mod region_request;
 mod rights;
 mod size_limit;
 mod small_sync;
-mod sync;
 #[cfg(test)]
 mod tests;
 mod unfinished;
@@ -102,7 +100,7 @@ pub struct ResidencyService {
     groups: Rc<group::Groups>,
     reader: read_through::BackingReader,
     limits: Rc<limits::Limits>,
-    jobs: region_request::RegionJobs,
+    regions: Rc<region::RegionRunner>,
     queue: Rc<queue::OperationQueue>,
     marks: Rc<marks::Marks>,
     packer: pack::Packer,
@@ -143,6 +141,13 @@ impl ResidencyService {
             marks.clone(),
             pressure,
         );
+        let regions = region::RegionRunner::new(
+            file_ctx.clone(),
+            groups.clone(),
+            limits.clone(),
+            recovery.clone(),
+            marks.clone(),
+        );
         Rc::new(Self {
             partitions,
             queue: queue::OperationQueue::new(&ctx, files.clone()),
@@ -151,7 +156,7 @@ impl ResidencyService {
             publishing: publishing::Publishing::default(),
             reader,
             limits,
-            jobs: region_request::RegionJobs::default(),
+            regions,
             marks,
             packer,
             blocked: blocked::BlockedFiles::new(file_ctx.clone()),
@@ -217,7 +222,7 @@ impl ResidencyService {
                     self.serve_operation_status(&request).await
                 }
                 Kind::ReadThrough => self.reader.serve(&partition()?, &request).await,
-                Kind::RegionOperation => self.serve_region(partition()?, &request).await,
+                Kind::RegionOperation => self.regions.serve(partition()?, &request).await,
                 Kind::AutoOperation => self.serve_automatic(partition()?, &request).await,
                 Kind::UsageReport => self.serve_usage_report(&request),
                 Kind::PinnedSpace => {

@@ -1,9 +1,13 @@
 //! The region-level half of a residency operation. It runs on the primary of the region's
 //! partition.
 
+pub(super) mod prestage;
+pub(super) mod sync;
+
 use std::rc::Rc;
 use std::time::Duration;
 
+use bb_files::FileContext;
 use bb_mutants::Mutant;
 use bb_partition::Partition;
 use bb_partition::region::mutation::{PurgeMode, RegionMutation, RegionOutcome};
@@ -11,10 +15,14 @@ use bb_proto::meta::{RegionOperation, RegionOperationReply, Residency as Kind, d
 use bb_proto::{Code, Failure, partition_of};
 use bb_transport::{Incoming, Response};
 
+use super::error;
+use super::group::Groups;
+use super::intent_recovery::IntentRecovery;
+use super::limits::Limits;
 use super::lost::purge_lost;
+use super::marks::Marks;
 use super::partitions::change;
-use super::region_request::{RegionJob, RegionRequest};
-use super::{ResidencyService, error};
+use super::region_request::{RegionJob, RegionJobs, RegionRequest};
 
 /// How long a region waits for a conflicting operation before it fails with `Busy`.
 pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -35,8 +43,28 @@ pub(super) fn reply_wait(header: &bb_proto::Header) -> Duration {
     }
 }
 
-impl ResidencyService {
-    pub(super) async fn serve_region(
+/// Runs the operations on a shard's regions.
+pub(super) struct RegionRunner {
+    ctx: FileContext,
+    groups: Rc<Groups>,
+    limits: Rc<Limits>,
+    recovery: Rc<IntentRecovery>,
+    marks: Rc<Marks>,
+    jobs: RegionJobs,
+}
+
+impl RegionRunner {
+    pub(super) fn new(
+        ctx: FileContext,
+        groups: Rc<Groups>,
+        limits: Rc<Limits>,
+        recovery: Rc<IntentRecovery>,
+        marks: Rc<Marks>,
+    ) -> Rc<Self> {
+        Rc::new(Self { ctx, groups, limits, recovery, marks, jobs: RegionJobs::default() })
+    }
+
+    pub(super) async fn serve(
         self: &Rc<Self>,
         partition: Rc<Partition>,
         request: &Incoming,
@@ -97,7 +125,7 @@ impl ResidencyService {
             Kind::PurgeDirty if Mutant::PurgeLaterWrites.is_active() => {
                 self.purge(job, partition, PurgeMode::All).await
             }
-            Kind::CountLost | Kind::PurgeLost => purge_lost(&self.file_ctx, job, partition).await,
+            Kind::CountLost | Kind::PurgeLost => purge_lost(&self.ctx, job, partition).await,
             _ => Err(Failure::new(Code::Invalid, "the operation does not apply to a region")),
         }
     }
@@ -105,11 +133,7 @@ impl ResidencyService {
     /// Checks before each batch that the BFS is still the right file system. See invariant 11 (BFS
     /// identity). If it is not, no data changes state. Dirty data stays, and so does clean data,
     /// because there is no other copy to read.
-    pub(super) async fn check_bfs(
-        &self,
-        job: &RegionJob,
-        partition: &Rc<Partition>,
-    ) -> Result<(), Failure> {
+    async fn check_bfs(&self, job: &RegionJob, partition: &Rc<Partition>) -> Result<(), Failure> {
         let Err(error) = self.ctx.bfs.check().await else { return Ok(()) };
         if Mutant::DropDirtyUnmounted.is_active() {
             self.purge(job, partition, PurgeMode::All).await?;
@@ -133,7 +157,7 @@ impl ResidencyService {
 
     /// Calls `ready` after each change to the partition, until it stops returning `Busy` or the
     /// timeout expires.
-    pub(super) async fn wait_until<T>(
+    async fn wait_until<T>(
         &self,
         partition: &Partition,
         mut ready: impl FnMut() -> Result<T, Failure>,

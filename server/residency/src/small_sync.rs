@@ -22,9 +22,9 @@ use futures_util::future::{OptionFuture, join5};
 use super::batch::{SyncRound, written};
 use super::file_jobs::FileJob;
 use super::partitions::{change, change_with_retry};
+use super::region::sync::{ROUND_EXTENTS_MAX, RoundProgress};
 use super::region_request::{RegionJob, RegionRequest};
 use super::size_limit::syncable_bytes;
-use super::sync::{ROUND_EXTENTS_MAX, RoundProgress};
 use super::unfinished::Synced;
 use super::{ResidencyService, error};
 
@@ -101,7 +101,7 @@ impl ResidencyService {
     ) -> SmallOutcome {
         let (SmallIntent { region, writer }, partition) = (intent, &job.partition);
         let (round, mut progress) =
-            self.write_pending(region, partition, region.request.range).await;
+            self.regions.write_pending(region, partition, region.request.range).await;
         let mut times_set = Ok(());
         if progress.is_complete(&round)
             && let Some((_lock, record)) = self.lock_for_end(job, region, &round).await
@@ -114,7 +114,7 @@ impl ResidencyService {
             }
             let mut durable = Ok(());
             if !Mutant::CleanBeforeBfsFsync.is_active() {
-                durable = self.fsync(region, writer).await;
+                durable = self.regions.fsync(region, writer).await;
             }
             if is_late {
                 times_set = set_times().await;
@@ -127,7 +127,7 @@ impl ResidencyService {
                 return self.log_ends(job, intent, &round, &found, synced).await;
             }
         }
-        let ended = self.end_round(region, partition, writer, &round, progress).await;
+        let ended = self.regions.end_round(region, partition, writer, &round, progress).await;
         let result = ended.and_then(|ended| {
             job.bytes_done.update(|done| done + ended.clean);
             ended.failure.or(ended.read_failure).map_or(times_set, Err)

@@ -18,8 +18,8 @@ use bb_proto::{Failure, Fid, PgBody, PgDescriptor, PgId};
 use futures_util::stream::{self, StreamExt};
 
 use super::{GROUPS_MAX, PackedFragment, Packer, Packing};
-use crate::prestage::window_of;
-use crate::sync::copy;
+use crate::region::prestage::window_of;
+use crate::region::sync::copy;
 
 /// Interval between passes.
 const PASS_INTERVAL: Duration = Duration::from_millis(200);

@@ -35,14 +35,15 @@ use bb_runtime::{Buf, BufMut};
 use bb_transport::Outgoing;
 use futures_util::stream::{self, StreamExt};
 
-use super::batch::{ExtentBatch, PgRead, SyncExtent, SyncRound, runs, written};
-use super::partitions::{change, change_with_retry};
-use super::region_request::RegionJob;
-use super::{ResidencyService, error};
+use super::RegionRunner;
+use crate::batch::{ExtentBatch, PgRead, SyncExtent, SyncRound, runs, written};
+use crate::error;
+use crate::partitions::{change, change_with_retry};
+use crate::region_request::RegionJob;
 
 /// Maximum number of fragments per round. Each takes 40 bytes in the end record, which is limited
 /// to 256 KiB.
-pub(super) const ROUND_EXTENTS_MAX: usize = 4_096;
+pub(crate) const ROUND_EXTENTS_MAX: usize = 4_096;
 /// Maximum number of bytes per round. Larger rounds need fewer fsyncs but log their progress less
 /// often.
 const ROUND_BYTES: u64 = 256 << 20;
@@ -56,7 +57,7 @@ const READS_IN_FLIGHT: usize = 8;
 const HOME_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
 /// The progress of a round.
-pub(super) struct RoundProgress {
+pub(crate) struct RoundProgress {
     stop: Cell<bool>,
     /// The first error that stopped the round, such as a BFS error. No data of the round becomes
     /// clean.
@@ -69,7 +70,7 @@ pub(super) struct RoundProgress {
     skipped: RefCell<Vec<u64>>,
 }
 
-impl ResidencyService {
+impl RegionRunner {
     pub(super) async fn sync(
         &self,
         job: &RegionJob,
@@ -182,7 +183,7 @@ impl ResidencyService {
     }
 
     /// Writes the fragments under the job's intent.
-    pub(super) async fn write_pending(
+    pub(crate) async fn write_pending(
         &self,
         job: &RegionJob,
         partition: &Rc<Partition>,
@@ -203,7 +204,7 @@ impl ResidencyService {
     }
 
     /// Fsyncs the file and logs which fragments became clean. If the BFS failed, none did.
-    pub(super) async fn end_round(
+    pub(crate) async fn end_round(
         &self,
         job: &RegionJob,
         partition: &Rc<Partition>,
@@ -247,7 +248,7 @@ impl ResidencyService {
         }
     }
 
-    pub(super) async fn fsync(
+    pub(crate) async fn fsync(
         &self,
         job: &RegionJob,
         writer: &WriterRegistration,
@@ -412,7 +413,7 @@ impl ResidencyService {
 
 /// The result of a round.
 #[derive(Default)]
-pub(super) struct RoundResult {
+pub(crate) struct RoundResult {
     pub clean: u64,
     dirty_again: u64,
     pub failure: Option<Failure>,
@@ -435,11 +436,11 @@ impl Default for RoundProgress {
 
 impl RoundProgress {
     /// True if every fragment of `round` was written, in order.
-    pub(super) fn is_complete(&self, round: &SyncRound) -> bool {
+    pub(crate) fn is_complete(&self, round: &SyncRound) -> bool {
         self.failure.borrow().is_none() && runs(&self.written.borrow()) == runs(&round.extents)
     }
 
-    pub(super) fn failed(failure: Failure) -> Self {
+    pub(crate) fn failed(failure: Failure) -> Self {
         Self { failure: RefCell::new(Some(failure)), ..Self::default() }
     }
 }
@@ -524,7 +525,7 @@ fn slice_buffers(batch: &ExtentBatch, buffers: &[Buf], start: u64, end: u64) -> 
 }
 
 /// Copies a range of a group from `chunks`, which must cover it, into `out`.
-pub(super) fn copy(chunks: &[bb_pgio::PgSlice], pg_offset: usize, out: &mut [u8]) {
+pub(crate) fn copy(chunks: &[bb_pgio::PgSlice], pg_offset: usize, out: &mut [u8]) {
     let end = pg_offset + out.len();
     for chunk in chunks {
         let chunk_end = chunk.pg_offset + chunk.bytes.len();

@@ -22,10 +22,11 @@ use bb_runtime::{Buf, BufMut};
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 
-use super::group::GroupContents;
-use super::partitions::{change, change_with_retry};
-use super::region_request::RegionJob;
-use super::{ResidencyService, error};
+use super::RegionRunner;
+use crate::error;
+use crate::group::GroupContents;
+use crate::partitions::{change, change_with_retry};
+use crate::region_request::RegionJob;
 
 /// Maximum number of groups in flight per region.
 const GROUPS_IN_FLIGHT: usize = 4;
@@ -36,7 +37,7 @@ const GROUP_BYTES_MIN: u64 = 4096;
 const NO_SPACE_TIMEOUT: Duration = Duration::from_secs(3);
 const NO_SPACE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-impl ResidencyService {
+impl RegionRunner {
     pub(super) async fn prestage(
         &self,
         job: &RegionJob,
@@ -87,7 +88,7 @@ impl ResidencyService {
         // region would leak it.
         let truncates_after = Some(job.request.epoch.0);
         let query = FileStat { fid: id.fid.into(), truncates_after, ..FileStat::default() };
-        let file: FileState = self.file_ctx.call_file(Kind::FileStat, id.fid, &query).await?;
+        let file: FileState = self.ctx.call_file(Kind::FileStat, id.fid, &query).await?;
         if !file.known {
             return Err(error::from_region(RegionRejection::Dropped));
         }
@@ -122,24 +123,6 @@ impl ResidencyService {
         let counts = stream::iter(ranges).map(stage).buffer_unordered(GROUPS_IN_FLIGHT);
         let bytes = counts.fold(0, |total, bytes| async move { total + bytes }).await;
         failure.into_inner().map_or(Ok(bytes), Err)
-    }
-
-    /// Refuses a prestage that not even an empty buffer could hold, before it displaces other data.
-    pub(super) fn check_fits(&self, bytes: u64) -> Result<(), Failure> {
-        let map = self.ctx.shared.map();
-        let devices = map.devices.iter().filter(|device| !device.retired);
-        let capacity = devices.map(|device| device.capacity_bytes).fold(0, u64::saturating_add);
-        let capacity = capacity / u64::from(map.data + map.parity).max(1) * u64::from(map.data);
-        if bytes <= capacity {
-            return Ok(());
-        }
-        let why = format!(
-            "the prestage needs {} MiB, holes included, but the whole buffer holds {} MiB without \
-             its parity; the file can be read without a prestage",
-            bytes.div_ceil(1 << 20),
-            capacity >> 20
-        );
-        Err(Failure::errno(libc::ENOSPC, why))
     }
 
     /// Prestages one range. It becomes one group, unless devices were lost since the range was
@@ -256,7 +239,7 @@ impl ResidencyService {
 }
 
 /// Maximum number of data bytes in a group.
-pub(super) fn window_of(geometry: Geometry) -> u64 {
+pub(crate) fn window_of(geometry: Geometry) -> u64 {
     PgLayout::full(geometry, 14).data_bytes().min(PG_DATA_BYTES_MAX) as u64
 }
 
