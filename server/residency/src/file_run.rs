@@ -71,7 +71,7 @@ impl Runner for ResidencyService {
         loop {
             let mut result = self.attempt(job).await;
             if result.is_ok() {
-                result = self.publish_synced(job).await;
+                result = self.publishing.publish_synced(&self.files, job).await;
             }
             let is_transient = result.as_ref().is_err_and(|failure| match failure.kind() {
                 // The previous primary may not be fenced yet, or the BFS not be mounted again.
@@ -249,7 +249,7 @@ impl ResidencyService {
             let _lock = self.files.lock(job.fid).await;
             let mut keep = None;
             if !job.resumed {
-                self.claim_backing(job).await?;
+                self.publishing.claim_backing(&self.files, job).await?;
                 let Some(found) = self.resolve_and_stat(job).await? else { return Ok(None) };
                 keep = self.file_ctx.keep_times(&job.record()?, &found);
             }

@@ -97,11 +97,9 @@ impl ResidencyService {
         for job in blocked.filter_map(std::future::ready).collect::<Vec<_>>().await {
             self.count_flushed(&job, progress).await;
         }
-        if let Some(trees) = self.publishing.trees.get() {
-            for (_, partition) in &partitions {
-                trees.clone().publish_trees(partition.id(), progress).await;
-                progress.borrow_mut().failures.truncate(FAILURES_LISTED);
-            }
+        for (_, partition) in &partitions {
+            self.publishing.publish_trees(partition.id(), progress).await;
+            progress.borrow_mut().failures.truncate(FAILURES_LISTED);
         }
         let kept = partitions.iter().filter(|(tenure, partition)| partition.tenure() == *tenure);
         let mut progress = progress.borrow_mut();

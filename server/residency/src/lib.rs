@@ -107,7 +107,7 @@ pub struct ResidencyService {
     blocked: Rc<blocked::BlockedFiles>,
     engine: auto::Engine,
     flushes: Rc<flush::Flushes>,
-    publishing: publishing::Publishing,
+    publishing: Rc<publishing::Publishing>,
     recovery: Rc<intent_recovery::IntentRecovery>,
     started: Cell<bool>,
 }
@@ -148,12 +148,13 @@ impl ResidencyService {
             recovery.clone(),
             marks.clone(),
         );
+        let publishing = Rc::<publishing::Publishing>::default();
         Rc::new(Self {
             partitions,
             queue: queue::OperationQueue::new(&ctx, files.clone()),
             files,
             groups,
-            publishing: publishing::Publishing::default(),
+            publishing,
             reader,
             limits,
             regions,

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::pin::pin;
 use std::rc::Rc;
 
+use bb_files::FileService;
 use bb_partition::Partition;
 use bb_partition::region::mutation::Range;
 use bb_proto::engine::FlushProgress;
@@ -39,26 +40,24 @@ pub trait Publisher {
 
 #[derive(Default)]
 pub(super) struct Publishing {
-    pub trees: OnceCell<Rc<dyn Publisher>>,
+    trees: OnceCell<Rc<dyn Publisher>>,
     /// The files whose requested sync has written their data, and waits for a pass.
     waiting: RefCell<BTreeSet<Fid>>,
     began: Notify,
 }
 
-impl ResidencyService {
-    /// Makes syncs and flushes publish the names of write-back trees.
-    pub fn attach(&self, trees: Rc<dyn Publisher>) {
-        assert!(self.publishing.trees.set(trees).is_ok(), "a shard has one set of trees");
-    }
-
+impl Publishing {
     /// See [`Publisher::claim_file`].
-    pub(super) async fn claim_backing(&self, job: &FileJob) -> Result<(), Failure> {
+    pub(super) async fn claim_backing(
+        &self,
+        files: &FileService,
+        job: &FileJob,
+    ) -> Result<(), Failure> {
         let record = job.quiescent_record()?;
-        let Some(trees) = self.publishing.trees.get().filter(|_| record.key.tree().is_some())
-        else {
+        let Some(trees) = self.trees.get().filter(|_| record.key.tree().is_some()) else {
             return Ok(());
         };
-        trees.clone().claim_file(self.files.bfs_handle(&record.key)).await?;
+        trees.clone().claim_file(files.bfs_handle(&record.key)).await?;
         // The file was rewritten since its conflict, and the tree keeps the other version beside it.
         if record.rare().conflict && record.stamp.size == 0 {
             job.change_file(bb_partition::file::FileChange::SetConflict { conflict: false })
@@ -68,9 +67,13 @@ impl ResidencyService {
     }
 
     /// Publishes the file of a requested sync that has succeeded, if it is in a write-back tree.
-    pub(super) async fn publish_synced(&self, job: &FileJob) -> Result<(), Failure> {
-        let Publishing { trees, waiting, began } = &self.publishing;
-        let record = job.partition.file(job.fid).filter(|it| it.key.tree().is_some());
+    pub(super) async fn publish_synced(
+        &self,
+        files: &FileService,
+        job: &FileJob,
+    ) -> Result<(), Failure> {
+        let Publishing { trees, waiting, began } = self;
+        let record = job.partition.file(job.fid).filter(|record| record.key.tree().is_some());
         let Some((trees, record)) = trees.get().zip(record).filter(|_| job.is_requested_sync())
         else {
             return Ok(());
@@ -79,10 +82,27 @@ impl ResidencyService {
         assert!(is_first, "one sync of a file runs at a time");
         began.notify_all();
         let published =
-            unless_cancelled(job, trees.clone().publish_file(self.files.bfs_handle(&record.key)))
-                .await;
+            unless_cancelled(job, trees.clone().publish_file(files.bfs_handle(&record.key))).await;
         waiting.borrow_mut().remove(&job.fid);
         published?
+    }
+
+    /// See [`Publisher::publish_trees`].
+    pub(super) async fn publish_trees(
+        &self,
+        partition: PartitionId,
+        progress: &RefCell<FlushProgress>,
+    ) {
+        if let Some(trees) = self.trees.get() {
+            trees.clone().publish_trees(partition, progress).await;
+        }
+    }
+}
+
+impl ResidencyService {
+    /// Makes syncs and flushes publish the names of write-back trees.
+    pub fn attach(&self, trees: Rc<dyn Publisher>) {
+        assert!(self.publishing.trees.set(trees).is_ok(), "a shard has one set of trees");
     }
 
     /// Syncs a file for a pass, and returns the bytes written.
@@ -94,9 +114,10 @@ impl ResidencyService {
         payer: Option<bb_proto::qos::Payer>,
     ) -> LocalBoxFuture<'a, Result<u64, Failure>> {
         boxed(|| async move {
-            let Publishing { waiting, began, .. } = &self.publishing;
+            let Publishing { waiting, began, .. } = &*self.publishing;
             let is_synced = || waiting.borrow().contains(&fid);
-            let Some(record) = partition.file(fid).filter(|it| may_need_sync(it) && !is_synced())
+            let Some(record) =
+                partition.file(fid).filter(|record| may_need_sync(record) && !is_synced())
             else {
                 return Ok(0);
             };
