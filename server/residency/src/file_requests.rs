@@ -79,7 +79,7 @@ impl ResidencyService {
         }
         for job in jobs {
             if self.queue.get(job.op).is_none_or(|known| known.tenure != job.tenure) {
-                self.queue.submit(self, job);
+                self.queue.submit(&self.runner, job);
             }
         }
     }
@@ -172,7 +172,7 @@ impl ResidencyService {
             // A new primary would not know the rights.
             _ => job.refresh &= check_pin(&job, &record).is_ok(),
         }
-        self.acknowledge(&self.queue.submit(self, job), request).await
+        self.acknowledge(&self.queue.submit(&self.runner, job), request).await
     }
 
     pub(super) async fn serve_operation_status(

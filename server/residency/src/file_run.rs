@@ -1,42 +1,40 @@
 //! The file-level half of a residency operation. It manages the sync session and sends each region
 //! its request.
 
+mod discard;
+mod external_change;
+mod region_calls;
+mod small_sync;
+
+use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bb_files::stamp::{UNKNOWN_NS, stamp_of};
+use bb_files::{FileContext, FileService};
 use bb_mutants::Mutant;
 use bb_partition::Mutation;
 use bb_partition::file::record::{FileRecord, RUN_REGIONS};
 use bb_partition::file::{FileChange, FileMutation, quarantine};
-use bb_proto::meta::{
-    Attributes, BfsHandle, BfsStamp, ByteCounts, RegionName, RegionOperation, RegionOperationReply,
-    Residency as Kind, decode, encode,
-};
+use bb_partition::region::queues::Work;
+use bb_proto::meta::{Attributes, BfsHandle, BfsStamp, Residency as Kind};
 use bb_proto::{Code, Failure, Fid, RegionIndex, ServiceClass};
-use bb_transport::{CallError, Outgoing};
 use futures_util::future::{Either, OptionFuture, join, join3, select};
-use futures_util::stream::{self, StreamExt};
 
+use self::region_calls::RegionCaller;
+use self::small_sync::{SmallIntent, SmallOutcome};
+use super::blocked::BlockedFiles;
+use super::error;
 use super::file_jobs::{FileJob, Force, Origin, Turn};
-use super::queue::Runner;
-use super::region::STILL_RUNNING;
+use super::intent_recovery::IntentRecovery;
+use super::limits::Limits;
+use super::publishing::Publishing;
+use super::queue::{OperationQueue, Runner};
+use super::region::RegionRunner;
 use super::rights::check_pin;
-use super::size_limit::{check_size_limit, syncable_bytes};
-use super::small_sync::{SmallIntent, SmallOutcome};
+use super::size_limit::check_size_limit;
 use super::unfinished::{Synced, check_synced};
-use super::{ResidencyService, error};
 
-/// Number of regions of a file that are processed concurrently: a minimum, and a number per node so
-/// that few nodes are idle.
-const REGIONS_IN_FLIGHT_MIN: usize = 8;
-const REGIONS_PER_NODE: usize = 2;
-/// Maximum number of byte count requests in flight.
-const COUNTS_IN_FLIGHT: usize = 64;
-/// Timeout of one region request. The request is then sent again.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a busy region is retried before the operation fails.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between retries.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between retries while the BFS is unavailable.
@@ -44,19 +42,29 @@ const OUTAGE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The transfer of a larger file may outlast a new rule for its directory.
 const BRIEF_BYTES_MAX: u64 = 64 << 20;
 
-/// The regions that hold dirty or pending data, and its total size.
-pub(super) struct UnsyncedData {
-    pub regions: Vec<RegionIndex>,
-    pub bytes: u64,
-}
-
 /// An open sync session.
 struct Session {
     /// The intent that was logged with it, on the fast path.
     intent: Option<SmallIntent>,
 }
 
-impl Runner for ResidencyService {
+/// Runs the jobs on the files whose records a shard serves.
+pub(super) struct FileRunner {
+    ctx: FileContext,
+    files: Rc<FileService>,
+    queue: Rc<OperationQueue>,
+    limits: Rc<Limits>,
+    recovery: Rc<IntentRecovery>,
+    blocked: Rc<BlockedFiles>,
+    publishing: Rc<Publishing>,
+    caller: RegionCaller,
+    /// Only the fast path of a small file calls it directly.
+    regions: Rc<RegionRunner>,
+    /// The bytes that automatic jobs have synced and purged.
+    automatic_bytes: [Cell<u64>; 2],
+}
+
+impl Runner for FileRunner {
     async fn prepare(&self, job: &Rc<FileJob>, turn: Turn) -> Result<Turn, Failure> {
         if job.discards() { self.discard(job, turn).await } else { Ok(turn) }
     }
@@ -89,7 +97,55 @@ impl Runner for ResidencyService {
     }
 }
 
-impl ResidencyService {
+impl FileRunner {
+    #[expect(clippy::too_many_arguments, reason = "each is a dependency")]
+    pub(super) fn new(
+        ctx: FileContext,
+        files: Rc<FileService>,
+        queue: Rc<OperationQueue>,
+        limits: Rc<Limits>,
+        recovery: Rc<IntentRecovery>,
+        blocked: Rc<BlockedFiles>,
+        publishing: Rc<Publishing>,
+        regions: Rc<RegionRunner>,
+    ) -> Rc<Self> {
+        Rc::new(Self {
+            caller: RegionCaller::new(ctx.clone(), files.clone(), blocked.clone()),
+            automatic_bytes: Default::default(),
+            ctx,
+            files,
+            queue,
+            limits,
+            recovery,
+            blocked,
+            publishing,
+            regions,
+        })
+    }
+
+    pub(super) const fn automatic_bytes(&self, work: Work) -> u64 {
+        self.automatic_bytes[work as usize].get()
+    }
+
+    /// Runs an automatic sync or purge, unless the file is pinned. A pin takes both locks, so it
+    /// takes effect only after the automatic operations in flight.
+    async fn run_automatic(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
+        let is_sync = job.residency == Kind::Sync;
+        let record = job.record()?;
+        // Without a hidden link, the buffer holds the only copy of an unlinked open file.
+        if record.rare().pinned && !Mutant::IgnorePin.is_active() || record.rare().deleted {
+            return Ok(());
+        }
+        let (work, result) = if is_sync {
+            (Work::Sync, self.run_sync(job).await)
+        } else {
+            let region = u32::try_from(job.range.start >> record.region_log2).unwrap_or(u32::MAX);
+            (Work::Purge, self.caller.run(job, &[RegionIndex(region)]).await)
+        };
+        self.automatic_bytes[work as usize].update(|done| done + job.bytes_done.get());
+        result
+    }
+
     async fn attempt(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
         let mut work = std::pin::pin!(self.execute(job));
         if job.is_requested_transfer() && !job.resumed {
@@ -144,16 +200,16 @@ impl ResidencyService {
         }
     }
 
-    pub(super) async fn run_sync(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
+    async fn run_sync(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
         self.check_bfs_for(job).await?;
         let record = job.record()?;
-        job.mtime_settling.set(Some(self.file_ctx.begin_settling(record.mtime_ns)));
+        job.mtime_settling.set(Some(self.ctx.begin_settling(record.mtime_ns)));
         // A writer can have reported the time of a write that it has not yet committed, and need
         // not report its later ones.
         let is_alone = !self.files.may_have_writer(job.fid);
         let synced = FileChange::SetSynced { epoch: record.epoch, mtime_ns: record.mtime_ns };
         let mut synced = (job.is_whole() && is_alone && !job.resumed).then_some(synced);
-        let unsynced = self.unsynced(job.fid, regions_of(job, &record)).await?;
+        let unsynced = self.caller.unsynced(job.fid, regions_of(job, &record)).await?;
         job.bytes_total.set(unsynced.bytes);
         let grown = job.is_whole() && record.size > record.stamp.size;
         // After a BFS outage, a truncate may still be unfinished. The sync must wait for it.
@@ -199,7 +255,7 @@ impl ResidencyService {
         let mut regions = unsynced.regions;
         if job.force == Force::Buffer {
             // The resolution of a conflict may have made clean data dirty.
-            match self.unsynced(job.fid, regions_of(job, &record)).await {
+            match self.caller.unsynced(job.fid, regions_of(job, &record)).await {
                 Ok(unsynced) => {
                     job.bytes_total.set(job.bytes_done.get() + unsynced.bytes);
                     regions = unsynced.regions;
@@ -208,7 +264,7 @@ impl ResidencyService {
             }
         }
         loop {
-            let result = self.run_regions(job, &regions).await;
+            let result = self.caller.run(job, &regions).await;
             match result {
                 // The previous primary may still be writing. The session stays open until it is
                 // fenced.
@@ -219,8 +275,11 @@ impl ResidencyService {
                         "cannot resume a sync session; will retry"
                     );
                     self.ctx.rt.sleep(OUTAGE_RETRY_INTERVAL).await;
-                    regions =
-                        self.unsynced(job.fid, regions_of(job, &job.record()?)).await?.regions;
+                    regions = self
+                        .caller
+                        .unsynced(job.fid, regions_of(job, &job.record()?))
+                        .await?
+                        .regions;
                 }
                 result => {
                     let result = result.and_then(|()| check_size_limit(&self.files, job));
@@ -233,7 +292,7 @@ impl ResidencyService {
 
     /// Logs [`FileChange::SetSynced`] without waiting. If the record is lost, the file only counts
     /// as unsynced.
-    pub(super) async fn note_synced(&self, job: &FileJob, synced: Option<FileChange>) {
+    async fn note_synced(&self, job: &FileJob, synced: Option<FileChange>) {
         let holds = job.record().is_ok() && !self.files.has_writer(job.fid);
         let Some(change) = synced.filter(|_| holds) else { return };
         let mutation = Mutation::File(FileMutation { fid: job.fid, change });
@@ -251,7 +310,7 @@ impl ResidencyService {
             if !job.resumed {
                 self.publishing.claim_backing(&self.files, job).await?;
                 let Some(found) = self.resolve_and_stat(job).await? else { return Ok(None) };
-                keep = self.file_ctx.keep_times(&job.record()?, &found);
+                keep = self.ctx.keep_times(&job.record()?, &found);
             }
             // The mutations share one write. Only the first decides whether a session is open.
             let begin = job.change_file(FileChange::SyncBegin { op: job.op, process });
@@ -278,10 +337,10 @@ impl ResidencyService {
         // A direct rewrite after the sync must not get the mtime that the sync is about to set.
         let mtime_ns = job.record().map_or(0, |record| record.mtime_ns);
         let mtime_ns = if mtime_ns == 0 { self.ctx.rt.wall().0 } else { mtime_ns };
-        self.file_ctx.finish_settling(mtime_ns, job.mtime_settling.get()).await;
+        self.ctx.finish_settling(mtime_ns, job.mtime_settling.get()).await;
         loop {
             let whole = job.is_whole() && result.is_ok();
-            let checked = async { check_synced(&self.file_ctx, job.fid, &job.record()?).await };
+            let checked = async { check_synced(&self.ctx, job.fid, &job.record()?).await };
             // The session must be able to end while a region is unavailable.
             let synced =
                 checked.await.unwrap_or(if whole { Synced::Completely } else { Synced::Partly });
@@ -380,7 +439,7 @@ impl ResidencyService {
         set.and(error::confirm(&*self.ctx.bfs, durable, "fsync of size and times").await)
     }
 
-    pub(super) async fn set_size_and_time(
+    async fn set_size_and_time(
         &self,
         record: &FileRecord,
         bfs_handle: &BfsHandle,
@@ -434,7 +493,7 @@ impl ResidencyService {
         }
         job.bytes_total.set(end - first);
         // A rewrite after the data is read must change the ctime.
-        self.file_ctx.settle(found.ctime_ns).await;
+        self.ctx.settle(found.ctime_ns).await;
         let index = |offset: u64| {
             u32::try_from(offset >> log2)
                 .map_err(|_| Failure::errno(libc::EFBIG, "the file has too many regions"))
@@ -447,7 +506,7 @@ impl ResidencyService {
             job.change_file(FileChange::Register { run, regions }).await?;
         }
         let regions: Vec<RegionIndex> = (from..=to).map(RegionIndex).collect();
-        self.run_regions(job, &regions).await?;
+        self.caller.run(job, &regions).await?;
         // Data that was already buffered counts as done.
         job.bytes_done.set(job.bytes_total.get());
         Ok(())
@@ -482,174 +541,12 @@ impl ResidencyService {
                 return Ok(());
             }
         }
-        self.run_regions(job, &regions_of(job, &record)).await
-    }
-
-    /// Runs the operation on each region. After a failure no new request starts, but those in
-    /// flight are awaited, because the sync session must not end before them. Lost data is
-    /// the exception: it fails the operation, but the other regions are still saved.
-    pub(super) async fn run_regions(
-        &self,
-        job: &FileJob,
-        regions: &[RegionIndex],
-    ) -> Result<(), Failure> {
-        let stop = std::cell::Cell::new(false);
-        let run_one = |region: RegionIndex| {
-            let stop = &stop;
-            async move {
-                if stop.get() || job.is_cancelled() {
-                    return Ok(());
-                }
-                let result = self.run_region(job, region, job.region_kind()).await;
-                job.bytes_moving.borrow_mut().remove(&region);
-                match &result {
-                    Ok(reply) => job.bytes_done.set(job.bytes_done.get() + reply.bytes),
-                    Err(failure) if failure.kind() == Code::Corrupt => {}
-                    Err(_) => stop.set(true),
-                }
-                result.map(drop)
-            }
-        };
-        let nodes = self.ctx.shared.map().nodes.iter().filter(|node| node.is_active()).count();
-        let in_flight_max = REGIONS_IN_FLIGHT_MIN.max(REGIONS_PER_NODE * nodes);
-        let mut replies =
-            stream::iter(regions.iter().copied()).map(run_one).buffer_unordered(in_flight_max);
-        let mut failure = None;
-        while let Some(reply) = replies.next().await {
-            failure = failure.or(reply.err());
-        }
-        match failure {
-            Some(failure) => Err(failure),
-            None if job.is_cancelled() => Err(cancelled()),
-            None => Ok(()),
-        }
-    }
-
-    /// Runs the operation on one region, retrying until there is a result.
-    pub(super) async fn run_region(
-        &self,
-        job: &FileJob,
-        region: RegionIndex,
-        residency: Kind,
-    ) -> Result<RegionOperationReply, Failure> {
-        let mut deadline = self.ctx.rt.now() + RETRY_TIMEOUT;
-        let mut cancel_sent = false;
-        loop {
-            let record = job.record()?;
-            let mut operation = self.region_request(job, &record, region, residency);
-            if job.is_cancelled() && !cancel_sent {
-                operation.cancel = true;
-                cancel_sent = true;
-            }
-            let is_cancel = operation.cancel;
-            let call = Box::pin(self.call_region(job, &operation));
-            let result = if cancel_sent {
-                call.await
-            } else {
-                let cancel = Box::pin(job.cancelled());
-                match select(call, cancel).await {
-                    Either::Left((result, _)) => result,
-                    // The region's job continues without its caller. The next request cancels it.
-                    Either::Right(_) => continue,
-                }
-            };
-            match result {
-                Ok(reply) if reply.is_running => {
-                    job.bytes_moving.borrow_mut().insert(region, reply.bytes);
-                    deadline = self.ctx.rt.now() + RETRY_TIMEOUT;
-                }
-                Ok(reply) if !is_cancel => return Ok(reply),
-                Ok(_) => {}
-                Err(CallError::TimedOut) => deadline = self.ctx.rt.now() + RETRY_TIMEOUT,
-                Err(CallError::Refused(failure, _)) => match failure.kind() {
-                    Code::Busy if failure.value == STILL_RUNNING => {
-                        deadline = self.ctx.rt.now() + RETRY_TIMEOUT;
-                    }
-                    // After a concurrent truncate, the retry uses the new size and epoch. It also
-                    // opens a region again that was closed before a prestage had logged its intent.
-                    Code::Busy | Code::Fenced | Code::OldTruncateEpoch | Code::RegionUnknown
-                        if self.ctx.rt.now() < deadline =>
-                    {
-                        self.blocked.note(self.ctx.rt.now(), job.fid, &failure);
-                        self.ctx.rt.sleep(RETRY_INTERVAL).await;
-                    }
-                    _ => return Err(failure),
-                },
-                Err(error) if self.ctx.rt.now() >= deadline => {
-                    return Err(Failure::new(Code::Busy, error.to_string()));
-                }
-                Err(_) => self.ctx.rt.sleep(RETRY_INTERVAL).await,
-            }
-        }
-    }
-
-    async fn call_region(
-        &self,
-        job: &FileJob,
-        operation: &RegionOperation,
-    ) -> Result<RegionOperationReply, CallError> {
-        let to = self.file_ctx.partition_of(job.fid, RegionIndex(operation.region));
-        let (kind, class) = (bb_proto::Kind::RegionOperation, ServiceClass::Reclaim);
-        let request = Outgoing::new(kind, class, ATTEMPT_TIMEOUT, encode(operation));
-        let ctx = &self.ctx;
-        let reply = ctx.shared.call_primary(&ctx.rt, &*ctx.caller, to, request).await?;
-        decode(&reply.body).map_err(|failure| CallError::Refused(failure, reply.vitals))
-    }
-
-    pub(super) fn region_request(
-        &self,
-        job: &FileJob,
-        record: &FileRecord,
-        region: RegionIndex,
-        residency: Kind,
-    ) -> RegionOperation {
-        RegionOperation {
-            fid: job.fid.into(),
-            region: region.0,
-            op: job.region_op.get().0,
-            residency: residency.into(),
-            offset: job.range.start,
-            end: job.range.end,
-            bfs_handle: self.files.bfs_handle(&record.key),
-            epoch: record.epoch.0,
-            size: record.size.min(syncable_bytes(&self.files, record)),
-            region_log2: u32::from(record.region_log2),
-            cancel: false,
-            with_mark: job.with_mark,
-            requester: job.requester.borrow().clone(),
-            wants_progress: matches!(residency, Kind::Sync | Kind::Prestage),
-        }
-    }
-
-    /// Finds those of `regions` that hold data not yet on the BFS.
-    pub(super) async fn unsynced(
-        &self,
-        fid: Fid,
-        regions: Vec<RegionIndex>,
-    ) -> Result<UnsyncedData, Failure> {
-        let count = |region: RegionIndex| async move {
-            let name = RegionName { fid: fid.into(), region: region.0 };
-            let to = self.file_ctx.partition_of(fid, region);
-            let counts: ByteCounts =
-                self.file_ctx.call(bb_proto::Kind::RegionStat, to, &name).await?;
-            Ok::<_, Failure>((region, counts.dirty + counts.pending))
-        };
-        let mut replies = stream::iter(regions).map(count).buffer_unordered(COUNTS_IN_FLIGHT);
-        let mut unsynced = UnsyncedData { regions: Vec::new(), bytes: 0 };
-        while let Some(reply) = replies.next().await {
-            let (region, bytes) = reply?;
-            if bytes > 0 {
-                unsynced.regions.push(region);
-                unsynced.bytes += bytes;
-            }
-        }
-        unsynced.regions.sort_unstable();
-        Ok(unsynced)
+        self.caller.run(job, &regions_of(job, &record)).await
     }
 
     /// Retries `attempt` while it fails with `Busy`, for long enough that an interrupted truncate's
     /// server can be fenced. A resumed job retries without limit.
-    pub(super) async fn retry_while_busy<T>(
+    async fn retry_while_busy<T>(
         &self,
         job: &FileJob,
         mut attempt: impl AsyncFnMut() -> Result<T, Failure>,
@@ -671,7 +568,7 @@ impl ResidencyService {
         }
     }
 
-    pub(super) async fn check_bfs_for(&self, job: &FileJob) -> Result<(), Failure> {
+    async fn check_bfs_for(&self, job: &FileJob) -> Result<(), Failure> {
         loop {
             match self.ctx.bfs.check().await {
                 Ok(()) => return Ok(()),
@@ -682,9 +579,9 @@ impl ResidencyService {
     }
 
     /// Returns the file's attributes on the BFS.
-    pub(super) async fn stat(&self, record: &FileRecord) -> Result<Attributes, Failure> {
+    async fn stat(&self, record: &FileRecord) -> Result<Attributes, Failure> {
         let bfs_handle = self.files.bfs_handle(&record.key);
-        let found = self.file_ctx.retry_if_stale(|| self.ctx.bfs.stat(&bfs_handle)).await;
+        let found = self.ctx.retry_if_stale(|| self.ctx.bfs.stat(&bfs_handle)).await;
         found.map_err(|error| error::from_bfs(&error, "stat"))
     }
 }

@@ -125,7 +125,7 @@ impl ResidencyService {
         let op = self.queue.new_op();
         let mut job = FileJob::new(op, fid, partition.clone(), Kind::Sync, Range::ALL);
         job.origin = Origin::Flush;
-        let job = self.queue.submit(self, job);
+        let job = self.queue.submit(&self.runner, job);
         if self.blocked.unless_blocked(&job, Box::pin(job.result())).await.is_none() {
             return Some(job);
         }

@@ -37,9 +37,7 @@
 mod auto;
 mod batch;
 mod blocked;
-mod discard;
 mod error;
-mod external_change;
 mod file_jobs;
 mod file_requests;
 mod file_run;
@@ -59,7 +57,6 @@ mod region;
 mod region_request;
 mod rights;
 mod size_limit;
-mod small_sync;
 #[cfg(test)]
 mod tests;
 mod unfinished;
@@ -102,6 +99,7 @@ pub struct ResidencyService {
     limits: Rc<limits::Limits>,
     regions: Rc<region::RegionRunner>,
     queue: Rc<queue::OperationQueue>,
+    runner: Rc<file_run::FileRunner>,
     marks: Rc<marks::Marks>,
     packer: pack::Packer,
     blocked: Rc<blocked::BlockedFiles>,
@@ -149,9 +147,22 @@ impl ResidencyService {
             marks.clone(),
         );
         let publishing = Rc::<publishing::Publishing>::default();
+        let queue = queue::OperationQueue::new(&ctx, files.clone());
+        let blocked = blocked::BlockedFiles::new(file_ctx.clone());
+        let runner = file_run::FileRunner::new(
+            file_ctx.clone(),
+            files.clone(),
+            queue.clone(),
+            limits.clone(),
+            recovery.clone(),
+            blocked.clone(),
+            publishing.clone(),
+            regions.clone(),
+        );
         Rc::new(Self {
             partitions,
-            queue: queue::OperationQueue::new(&ctx, files.clone()),
+            queue,
+            runner,
             files,
             groups,
             publishing,
@@ -160,7 +171,7 @@ impl ResidencyService {
             regions,
             marks,
             packer,
-            blocked: blocked::BlockedFiles::new(file_ctx.clone()),
+            blocked,
             engine,
             flushes,
             recovery,

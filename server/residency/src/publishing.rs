@@ -128,7 +128,7 @@ impl ResidencyService {
                 FileJob::new(self.queue.new_op(), fid, partition.clone(), Kind::Sync, Range::ALL);
             job.origin = Origin::Flush;
             job.charge_to(payer);
-            let job = self.queue.submit(self, job);
+            let job = self.queue.submit(&self.runner, job);
             // A requested sync that is ahead in the file's line keeps its turn until this pass
             // ends.
             let overtaken = async {

@@ -94,7 +94,7 @@ impl ResidencyService {
                 let mut job =
                     FileJob::new(self.queue.new_op(), fid, partition, Residency::Sync, Range::ALL);
                 job.origin = Origin::Engine;
-                self.queue.submit(self, job);
+                self.queue.submit(&self.runner, job);
             }
         }
     }

@@ -198,8 +198,8 @@ impl ResidencyService {
             EngineStatus {
                 pinned_bytes,
                 operations: self.queue.unfinished(),
-                synced_bytes: schedule.done_bytes(Work::Sync),
-                purged_bytes: schedule.done_bytes(Work::Purge),
+                synced_bytes: self.runner.automatic_bytes(Work::Sync),
+                purged_bytes: self.runner.automatic_bytes(Work::Purge),
                 paused_files,
                 paused,
                 prestage_bytes: self.queue.prestage_backlog(),

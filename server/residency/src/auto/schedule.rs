@@ -50,17 +50,11 @@ struct Hold {
     is_lifted: bool,
 }
 
-/// The progress of one kind of work.
-#[derive(Default)]
-struct Lane {
-    regions_in_flight: Cell<u64>,
-    done_bytes: Cell<u64>,
-}
-
 /// The state of a node's automatic syncs and purges.
 #[derive(Default)]
 pub(super) struct Schedule {
-    lanes: [Lane; 2],
+    /// The regions in flight for each kind of work.
+    in_flight: [Cell<u64>; 2],
     holds: RefCell<BTreeMap<HoldKey, Hold>>,
     deadlines: RefCell<BTreeSet<(Instant, HoldKey)>>,
     /// Nothing starts before this time, because the backing file system was unavailable.
@@ -69,20 +63,12 @@ pub(super) struct Schedule {
 
 impl Schedule {
     pub(super) fn in_flight(&self) -> u64 {
-        self.lanes.iter().map(|lane| lane.regions_in_flight.get()).sum()
+        self.in_flight.iter().map(Cell::get).sum()
     }
 
     /// Whether work that can wait may start.
     pub(super) fn has_spare_slots(&self, now: Instant) -> bool {
         self.in_flight() < IN_FLIGHT_MAX / 2 && now >= self.outage_until.get()
-    }
-
-    pub(super) fn done_bytes(&self, work: Work) -> u64 {
-        self.lanes[work as usize].done_bytes.get()
-    }
-
-    pub(super) fn count_done(&self, work: Work, bytes: u64) {
-        self.lanes[work as usize].done_bytes.update(|done| done + bytes);
     }
 
     /// The number of paused files, and the first few.
@@ -128,7 +114,7 @@ impl ResidencyService {
     /// Starts operations for the targets that have a quota left. They share the free slots.
     pub(super) fn start_work(self: &Rc<Self>, work: Work) {
         let schedule = &self.engine.schedule;
-        let in_flight = &schedule.lanes[work as usize].regions_in_flight;
+        let in_flight = &schedule.in_flight[work as usize];
         // Start in batches, because each call looks at all partitions.
         if in_flight.get() > IN_FLIGHT_MAX / 2 || self.ctx.rt.now() < schedule.outage_until.get() {
             return;
@@ -188,7 +174,7 @@ impl ResidencyService {
             return None;
         }
         let region = state.regions.get(id)?;
-        let (lane, volume) = (&schedule.lanes[work as usize], region.volume(work));
+        let volume = region.volume(work);
         let request = AutoOperation {
             fid: id.fid.into(),
             region: id.region.0,
@@ -201,16 +187,16 @@ impl ResidencyService {
             target.quota[work as usize].update(|quota| quota.minus(volume));
             target.in_flight[work as usize].update(|in_flight| in_flight.plus(volume));
         }
-        lane.regions_in_flight.update(|count| count + 1);
+        schedule.in_flight[work as usize].update(|count| count + 1);
         let (this, partition) = (self.clone(), partition.clone());
         Some(async move {
             let result = this.file_ctx.call_file(Kind::AutoOperation, id.fid, &request).await;
-            let lane = &this.engine.schedule.lanes[work as usize];
+            let regions = &this.engine.schedule.in_flight[work as usize];
             if let Some(target) = target {
                 target.in_flight[work as usize].update(|in_flight| in_flight.minus(volume));
             }
-            assert!(lane.regions_in_flight.get() > 0, "each region in flight is counted");
-            lane.regions_in_flight.update(|count| count - 1);
+            assert!(regions.get() > 0, "each region in flight is counted");
+            regions.update(|count| count - 1);
             let has_moved = result.as_ref().is_ok_and(|reply: &AutoReply| reply.bytes > 0);
             this.end_region(&partition, id, work, result);
             this.start_work(work);

@@ -4,11 +4,9 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use bb_mutants::Mutant;
 use bb_partition::Partition;
 use bb_partition::file::FileRecord;
 use bb_partition::region::mutation::Range;
-use bb_partition::region::queues::Work;
 use bb_proto::engine::{AutoOperation, AutoReply};
 use bb_proto::meta::{Residency as Kind, decode, encode};
 use bb_proto::{Code, Failure, Fid, RegionIndex, TruncateEpoch};
@@ -62,7 +60,7 @@ impl ResidencyService {
         }
         let job = match job.residency {
             Kind::Sync => self.join_sync(job, &record, &message).await?,
-            Kind::Purge | Kind::Prestage => self.queue.submit(self, job),
+            Kind::Purge | Kind::Prestage => self.queue.submit(&self.runner, job),
             _ => return Err(Failure::new(Code::Invalid, "the operation is never automatic")),
         };
         let ended = self.blocked.unless_blocked(&job, Box::pin(job.result()));
@@ -92,25 +90,6 @@ impl ResidencyService {
         if record.size.max(message.end) > WHOLE_FILE_REGIONS << record.region_log2 {
             job.regions.replace(Some(BTreeSet::from([region])));
         }
-        Ok(self.queue.submit_automatic_sync(self, job, region))
-    }
-
-    /// Runs an automatic sync or purge, unless the file is pinned. A pin takes both locks, so it
-    /// takes effect only after the automatic operations in flight.
-    pub(crate) async fn run_automatic(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
-        let is_sync = job.residency == Kind::Sync;
-        let record = job.record()?;
-        // Without a hidden link, the buffer holds the only copy of an unlinked open file.
-        if record.rare().pinned && !Mutant::IgnorePin.is_active() || record.rare().deleted {
-            return Ok(());
-        }
-        let (work, result) = if is_sync {
-            (Work::Sync, self.run_sync(job).await)
-        } else {
-            let region = u32::try_from(job.range.start >> record.region_log2).unwrap_or(u32::MAX);
-            (Work::Purge, self.run_regions(job, &[RegionIndex(region)]).await)
-        };
-        self.engine.schedule.count_done(work, job.bytes_done.get());
-        result
+        Ok(self.queue.submit_automatic_sync(&self.runner, job, region))
     }
 }

@@ -10,10 +10,11 @@ use bb_partition::region::mutation::Range;
 use bb_proto::meta::{Attributes, Residency as Kind};
 use bb_proto::{Code, Failure, RegionIndex};
 
-use super::file_jobs::{FileJob, Force};
-use super::{ResidencyService, error};
+use super::FileRunner;
+use crate::error;
+use crate::file_jobs::{FileJob, Force};
 
-impl ResidencyService {
+impl FileRunner {
     /// Like [`Self::resolve_external_change`], but returns the file's attributes afterwards, or
     /// `None` if nothing is left to sync. An unchanged file takes one stat.
     pub(super) async fn resolve_and_stat(
@@ -50,7 +51,7 @@ impl ResidencyService {
             return Ok(true);
         }
         if comparison != Comparison::Changed && !record.rare().conflict {
-            let revalidation = self.file_ctx.revalidation(&record, &found);
+            let revalidation = self.ctx.revalidation(&record, &found);
             self.purge_clean(job, &record, Range::ALL).await?;
             for change in revalidation {
                 job.change_file(change).await?;
@@ -61,7 +62,7 @@ impl ResidencyService {
         let in_file =
             |region: &RegionIndex| (u64::from(region.0) << record.region_log2) < record.size;
         let regions = record.regions().filter(in_file).collect();
-        let has_unsynced = self.unsynced(job.fid, regions).await?.bytes > 0;
+        let has_unsynced = self.caller.unsynced(job.fid, regions).await?.bytes > 0;
         let has_local_changes =
             has_unsynced || record.rare().conflict || record.size != record.stamp.size;
         match (has_local_changes, job.force) {
@@ -115,6 +116,6 @@ impl ResidencyService {
             record.regions().filter(|region| wanted.contains(&u64::from(region.0))).collect();
         let op = self.queue.new_op();
         let purge = FileJob::new(op, job.fid, job.partition.clone(), Kind::Purge, range);
-        self.run_regions(&purge, &regions).await
+        self.caller.run(&purge, &regions).await
     }
 }

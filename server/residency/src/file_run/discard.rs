@@ -17,9 +17,8 @@ use bb_partition::region::mutation::Range;
 use bb_proto::meta::{OPERATION_UNKNOWN, Residency as Kind};
 use bb_proto::{Code, Failure, RegionIndex};
 
-use super::ResidencyService;
-use super::file_jobs::{FileJob, Turn};
-use super::file_run::unless_cancelled;
+use super::{FileRunner, unless_cancelled};
+use crate::file_jobs::{FileJob, Turn};
 
 impl FileJob {
     /// Like [`Self::check_syncs_ahead`], for a purge that has its turn. A forced or cancelled sync
@@ -49,7 +48,7 @@ impl FileJob {
     }
 }
 
-impl ResidencyService {
+impl FileRunner {
     /// Discards the job's dirty data, if any, and returns its place in the line.
     pub(super) async fn discard(&self, job: &Rc<FileJob>, turn: Turn) -> Result<Turn, Failure> {
         if Mutant::PurgeLaterWrites.is_active() {
@@ -64,14 +63,14 @@ impl ResidencyService {
         let is_purge = job.residency == Kind::PurgeDirty;
         let range = if is_purge { job.range } else { Range::ALL };
         let record = job.record()?;
-        let regions = self.unsynced(job.fid, record.regions().collect()).await?.regions;
+        let regions = self.caller.unsynced(job.fid, record.regions().collect()).await?.regions;
         if regions.is_empty() && record.size == record.stamp.size && !record.rare().conflict {
             return Ok(turn);
         }
         let op = self.queue.new_op();
         let mut step = FileJob::new(op, job.fid, job.partition.clone(), Kind::CountLost, range);
         (step.tenure, step.with_mark) = (job.tenure, true);
-        self.run_regions(&step, &regions).await?;
+        self.caller.run(&step, &regions).await?;
         // This changes nothing, but commits only if no other primary has acknowledged a retry of the
         // request. The marks could otherwise cover writes that followed that reply.
         job.change_file(FileChange::Dequeue { op }).await?;
@@ -93,7 +92,7 @@ impl ResidencyService {
     }
 
     async fn drop_regions(&self, step: &FileJob, regions: &[RegionIndex]) -> Result<(), Failure> {
-        self.run_regions(step, regions).await.map_err(|failure| {
+        self.caller.run(step, regions).await.map_err(|failure| {
             // The request has not been acknowledged, so the client may retry it.
             let lacks_mark =
                 failure.kind() == Code::Cancelled && failure.value == OPERATION_UNKNOWN;
@@ -123,7 +122,7 @@ impl ResidencyService {
             return Ok(());
         }
         let all = job.record()?.regions().collect();
-        if self.unsynced(job.fid, all).await?.bytes == 0 {
+        if self.caller.unsynced(job.fid, all).await?.bytes == 0 {
             self.files.reset_size(&job.partition, job.tenure, job.fid, stamp.size).await?;
         } else {
             // The file was written after it was marked, so it must not shrink.

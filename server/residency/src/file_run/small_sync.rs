@@ -19,14 +19,15 @@ use bb_proto::{Code, Failure, RegionIndex};
 use futures_util::FutureExt;
 use futures_util::future::{OptionFuture, join5};
 
-use super::batch::{SyncRound, written};
-use super::file_jobs::FileJob;
-use super::partitions::{change, change_with_retry};
-use super::region::sync::{ROUND_EXTENTS_MAX, RoundProgress};
-use super::region_request::{RegionJob, RegionRequest};
-use super::size_limit::syncable_bytes;
-use super::unfinished::Synced;
-use super::{ResidencyService, error};
+use super::FileRunner;
+use crate::batch::{SyncRound, written};
+use crate::error;
+use crate::file_jobs::FileJob;
+use crate::partitions::{change, change_with_retry};
+use crate::region::sync::{ROUND_EXTENTS_MAX, RoundProgress};
+use crate::region_request::{RegionJob, RegionRequest};
+use crate::size_limit::syncable_bytes;
+use crate::unfinished::Synced;
 
 /// The size of the smallest region. It also limits the data whose fsync holds the file lock.
 const SMALL_BYTES_MAX: u64 = 1 << 20;
@@ -47,7 +48,7 @@ pub(super) enum SmallOutcome {
     Unfinished,
 }
 
-impl ResidencyService {
+impl FileRunner {
     /// Whether the job qualifies for the fast path.
     pub(super) fn is_small(&self, job: &FileJob, record: &FileRecord) -> bool {
         !job.resumed
@@ -65,7 +66,7 @@ impl ResidencyService {
         if !self.is_small(job, &record) {
             return None;
         }
-        let request = self.region_request(job, &record, RegionIndex(0), Kind::Sync);
+        let request = self.caller.request(job, &record, RegionIndex(0), Kind::Sync);
         let region = RegionJob::new(RegionRequest::new(&request).ok()?);
         let RegionRequest { id, op, range, .. } = region.request;
         let writer = self.ctx.shared.process_wide.writers.begin(job.fid);
@@ -147,7 +148,7 @@ impl ResidencyService {
     ) -> Option<(FileLock, FileRecord)> {
         // A direct rewrite after the sync must not get the mtime that the sync is about to set.
         let mtime_ns = job.record().ok()?.mtime_ns;
-        self.file_ctx.finish_settling(mtime_ns, job.mtime_settling.get()).await;
+        self.ctx.finish_settling(mtime_ns, job.mtime_settling.get()).await;
         // Waiting could deadlock, because a truncate holds the lock until the intent has ended.
         let lock = self.files.lock(job.fid).now_or_never()?;
         let record = job.record().ok()?;
