@@ -107,6 +107,8 @@ pub struct ResidencyService {
     flushes: Rc<flush::Flushes>,
     publishing: Rc<publishing::Publishing>,
     recovery: Rc<intent_recovery::IntentRecovery>,
+    pinned: Rc<auto::PinnedCount>,
+    reports: Rc<auto::Reports>,
     started: Cell<bool>,
 }
 
@@ -159,6 +161,8 @@ impl ResidencyService {
             publishing.clone(),
             regions.clone(),
         );
+        let pinned = auto::PinnedCount::new(file_ctx.clone(), partitions.clone(), files.clone());
+        let reports = auto::Reports::new(file_ctx.clone());
         Rc::new(Self {
             partitions,
             queue,
@@ -175,6 +179,8 @@ impl ResidencyService {
             engine,
             flushes,
             recovery,
+            pinned,
+            reports,
             started: Cell::new(false),
             ctx,
             file_ctx,
@@ -236,9 +242,9 @@ impl ResidencyService {
                 Kind::ReadThrough => self.reader.serve(&partition()?, &request).await,
                 Kind::RegionOperation => self.regions.serve(partition()?, &request).await,
                 Kind::AutoOperation => self.serve_automatic(partition()?, &request).await,
-                Kind::UsageReport => self.serve_usage_report(&request),
+                Kind::UsageReport => self.reports.serve(&request),
                 Kind::PinnedSpace => {
-                    Ok(Response::body(bb_proto::meta::encode(&self.pinned_space())))
+                    Ok(Response::body(bb_proto::meta::encode(&self.pinned.space())))
                 }
                 Kind::GroupUsage => self.serve_group_usage(&request).await,
                 Kind::OperationList => self.serve_operation_list(&request).await,

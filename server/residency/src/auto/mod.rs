@@ -46,7 +46,9 @@ use self::usage::Report;
 pub use self::usage::{NodeSpace, ShardUsage};
 use bb_partition::region::queues::Work;
 
+pub(super) use self::pinned::PinnedCount;
 pub(super) use self::promote::Promotions;
+pub(super) use self::usage::Reports;
 use super::ResidencyService;
 
 /// Interval between reports while a node's usage changes or work is due.
@@ -63,8 +65,6 @@ pub(super) struct Engine {
     pub pressure: Rc<ClusterPressure>,
     schedule: schedule::Schedule,
     targets: targets::Targets,
-    reports: usage::Reports,
-    pinned: pinned::PinnedCount,
     census: census::Census,
     aging: aging::Aging,
     has_full_device: Cell<bool>,
@@ -193,7 +193,7 @@ impl ResidencyService {
     pub fn engine_status(self: &Rc<Self>) -> LocalBoxFuture<'_, EngineStatus> {
         boxed(|| async move {
             let schedule = &self.engine.schedule;
-            let pinned_bytes = self.pinned_bytes().await;
+            let pinned_bytes = self.pinned.bytes().await;
             let (paused_files, paused) = schedule.paused();
             EngineStatus {
                 pinned_bytes,

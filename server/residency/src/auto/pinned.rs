@@ -7,13 +7,15 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
+use bb_files::{FileContext, FileService};
+use bb_partition::Partition;
 use bb_proto::meta::{RegionName, RegionSlices};
 use bb_proto::needs::PinnedSpace;
 use bb_proto::{Kind, RegionIndex};
 use bb_runtime::Instant;
 use bb_runtime::sync::Notify;
 
-use crate::ResidencyService;
+use crate::Partitions;
 
 /// How long a status request waits for the count. It then reports the previous result.
 const COUNT_WAIT: Duration = Duration::from_millis(200);
@@ -22,8 +24,11 @@ const REGION_COST: Duration = Duration::from_micros(100);
 /// A count of up to this cost is repeated for every status.
 const FREE_COST: Duration = Duration::from_millis(100);
 
-#[derive(Default)]
-pub(super) struct PinnedCount {
+/// The last count of a shard's pinned bytes.
+pub(crate) struct PinnedCount {
+    ctx: FileContext,
+    partitions: Rc<dyn Partitions>,
+    files: Rc<FileService>,
     bytes: Cell<u64>,
     space: RefCell<PinnedSpace>,
     is_running: Cell<bool>,
@@ -31,25 +36,44 @@ pub(super) struct PinnedCount {
     ended: Notify,
 }
 
-impl ResidencyService {
+impl PinnedCount {
+    pub(crate) fn new(
+        ctx: FileContext,
+        partitions: Rc<dyn Partitions>,
+        files: Rc<FileService>,
+    ) -> Rc<Self> {
+        Rc::new(Self {
+            ctx,
+            partitions,
+            files,
+            bytes: Cell::default(),
+            space: RefCell::default(),
+            is_running: Cell::default(),
+            not_before: Cell::default(),
+            ended: Notify::new(),
+        })
+    }
+
     /// The bytes of the pinned files whose records this node serves.
-    pub(super) async fn pinned_bytes(self: &Rc<Self>) -> u64 {
-        let (count, rt) = (&self.engine.pinned, &self.ctx.rt);
-        if self.partitions.all().iter().all(|p| p.state().files.next_pinned(None).is_none()) {
-            count.space.take();
+    pub(super) async fn bytes(self: &Rc<Self>) -> u64 {
+        let rt = &self.ctx.rt;
+        let has_pin =
+            |partition: &Rc<Partition>| partition.state().files.next_pinned(None).is_some();
+        if !self.partitions.all().iter().any(has_pin) {
+            self.space.take();
             return 0;
         }
-        if rt.now() >= count.not_before.get() && !count.is_running.replace(true) {
-            let (this, ended) = (self.clone(), count.ended.notified());
+        if rt.now() >= self.not_before.get() && !self.is_running.replace(true) {
+            let (this, ended) = (self.clone(), self.ended.notified());
             rt.spawn(async move { this.count_pinned().await });
             let _ = rt.timeout(COUNT_WAIT, ended).await;
         }
-        count.bytes.get()
+        self.bytes.get()
     }
 
     /// Their device space by slice, as of the last status.
-    pub(crate) fn pinned_space(&self) -> PinnedSpace {
-        self.engine.pinned.space.borrow().clone()
+    pub(crate) fn space(&self) -> PinnedSpace {
+        self.space.borrow().clone()
     }
 
     async fn count_pinned(&self) {
@@ -73,16 +97,16 @@ impl ResidencyService {
                     let name =
                         |region: RegionIndex| RegionName { fid: fid.into(), region: region.0 };
                     let add = |one: RegionSlices| space.include(one.bytes);
-                    let (ctx, regions) = (&self.file_ctx, record.regions());
+                    let (ctx, regions) = (&self.ctx, record.regions());
                     let _ = ctx.call_regions(Kind::RegionSlices, fid, regions, name, add).await;
                 }
             }
         }
-        let count = &self.engine.pinned;
-        count.bytes.set(bytes);
-        count.space.replace(space);
-        count.not_before.set(self.ctx.rt.now() + cost.saturating_sub(FREE_COST));
-        count.is_running.set(false);
-        count.ended.notify_all();
+        self.bytes.set(bytes);
+        self.space.replace(space);
+        self.not_before.set(self.ctx.rt.now() + cost.saturating_sub(FREE_COST));
+        let was_running = self.is_running.replace(false);
+        assert!(was_running, "one count of the pinned bytes runs at a time");
+        self.ended.notify_all();
     }
 }

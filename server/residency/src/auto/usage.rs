@@ -7,9 +7,11 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::time::Duration;
 
 use bb_cluster::ClusterMap;
+use bb_files::FileContext;
 use bb_proto::engine::Usage;
 use bb_proto::meta::{decode, encode};
 use bb_proto::needs::{Levels, Need, NeedId, UsageDetail};
@@ -97,8 +99,8 @@ pub struct ShardUsage {
 }
 
 /// The tables of a first shard.
-#[derive(Default)]
-pub(super) struct Reports {
+pub(crate) struct Reports {
+    ctx: FileContext,
     by_shard: RefCell<BTreeMap<u32, ShardUsage>>,
     /// When this node last reported, and the last reply.
     reported: Cell<Option<Instant>>,
@@ -155,6 +157,88 @@ fn merge_details(shards: &[&Report]) -> UsageDetail {
     UsageDetail { levels: Some(levels), needs, has_needs: false }
 }
 
+impl Reports {
+    pub(crate) fn new(ctx: FileContext) -> Rc<Self> {
+        Rc::new(Self {
+            ctx,
+            by_shard: RefCell::default(),
+            reported: Cell::default(),
+            cluster: RefCell::default(),
+            by_node: RefCell::default(),
+            since: Cell::default(),
+        })
+    }
+
+    /// See [`ResidencyService::report_shard`].
+    async fn add_shard(&self, own: ShardUsage) -> Option<Report> {
+        let shared = &self.ctx.shared;
+        let now = self.ctx.rt.now();
+        let node = {
+            let mut by_shard = self.by_shard.borrow_mut();
+            by_shard.insert(own.shard, own);
+            let is_recent = self.reported.get().is_some_and(|at| now < at + BUSY_INTERVAL);
+            if is_recent || by_shard.len() < shared.shard.count as usize {
+                return self.cluster.borrow().clone();
+            }
+            let map = shared.map();
+            let devices_per_group = width(&map).div_ceil(map.data_nodes().count().max(1));
+            let free_shares = by_shard.values().flat_map(|one| &one.free_shares).copied();
+            let shards: Vec<&Report> = by_shard.values().map(|one| &one.report).collect();
+            let usage = Usage {
+                node: shared.node.0,
+                bottleneck_free_ppm: bottleneck(free_shares, devices_per_group),
+                ..sum(shards.iter().map(|one| &one.usage), devices_per_group)
+            };
+            Report { usage, detail: merge_details(&shards) }
+        };
+        self.reported.set(Some(now));
+        let cluster = self.report(&node).await;
+        self.cluster.replace(cluster.clone());
+        cluster
+    }
+
+    /// Reports this node's usage. Returns the cluster's, unless the coordinator cannot tell.
+    async fn report(&self, own: &Report) -> Option<Report> {
+        let coordinator = NodeId(self.ctx.shared.map().data_nodes().next()?.id);
+        let address = self.ctx.shared.address_of(coordinator)?;
+        let request =
+            Outgoing::new(Kind::UsageReport, ServiceClass::Reclaim, REPORT_TIMEOUT, own.encode());
+        Report::decode(&self.ctx.caller.call(&address, request).await.ok()?.body).ok()
+    }
+
+    pub(crate) fn serve(&self, request: &Incoming) -> Result<Response, Failure> {
+        let report = Report::decode(&request.body)?;
+        let now = self.ctx.rt.now();
+        let map = self.ctx.shared.map();
+        let mut by_node = self.by_node.borrow_mut();
+        by_node.retain(|_, (at, _)| now < *at + REPORT_LIFETIME);
+        if by_node.is_empty() {
+            self.since.set(now);
+        }
+        by_node.insert(report.usage.node, (now, report));
+        let reports: Vec<&Report> =
+            map.data_nodes().filter_map(|node| Some(&by_node.get(&node.id)?.1)).collect();
+        if reports.len() < map.data_nodes().count() && now < self.since.get() + COLLECTION_TIME {
+            return Err(Failure::new(Code::Busy, "some nodes have not reported their usage yet"));
+        }
+        let usages = reports.iter().map(|one| &one.usage);
+        let mut total = sum(usages.clone(), width(&map));
+        // The writers of a full slice cannot use the free space of another.
+        for slice in map.slices() {
+            let is_member = |one: &&Usage| {
+                one.capacity_bytes > 0
+                    && map.node(NodeId(one.node)).is_some_and(|n| n.slice == slice)
+            };
+            let shares = usages.clone().filter(is_member).map(|one| one.bottleneck_free_ppm);
+            total.bottleneck_free_ppm =
+                total.bottleneck_free_ppm.min(bottleneck(shares, width(&map)));
+        }
+        let needs = super::needs::find(&map, &reports, &total);
+        let detail = UsageDetail { levels: None, needs, has_needs: true };
+        Ok(Response::body(Report { usage: total, detail }.encode()))
+    }
+}
+
 impl ResidencyService {
     /// This shard's usage. The cost does not depend on the number of regions.
     pub(super) fn measure(&self, space: &NodeSpace, thresholds: Thresholds) -> ShardUsage {
@@ -190,71 +274,7 @@ impl ResidencyService {
     /// coordinator gets no more reports from a node with many shards than from a node with one.
     #[inline(never)]
     pub fn report_shard(&self, own: ShardUsage) -> LocalBoxFuture<'_, Option<Report>> {
-        boxed(|| async move {
-            let (shared, table, now) = (&self.ctx.shared, &self.engine.reports, self.ctx.rt.now());
-            let node = {
-                let mut by_shard = table.by_shard.borrow_mut();
-                by_shard.insert(own.shard, own);
-                let is_recent = table.reported.get().is_some_and(|at| now < at + BUSY_INTERVAL);
-                if is_recent || by_shard.len() < shared.shard.count as usize {
-                    return table.cluster.borrow().clone();
-                }
-                let map = shared.map();
-                let devices_per_group = width(&map).div_ceil(map.data_nodes().count().max(1));
-                let free_shares = by_shard.values().flat_map(|one| &one.free_shares).copied();
-                let shards: Vec<&Report> = by_shard.values().map(|one| &one.report).collect();
-                let usage = Usage {
-                    node: shared.node.0,
-                    bottleneck_free_ppm: bottleneck(free_shares, devices_per_group),
-                    ..sum(shards.iter().map(|one| &one.usage), devices_per_group)
-                };
-                Report { usage, detail: merge_details(&shards) }
-            };
-            table.reported.set(Some(now));
-            let cluster = self.report(&node).await;
-            table.cluster.replace(cluster.clone());
-            cluster
-        })
-    }
-
-    /// Reports this node's usage. Returns the cluster's, unless the coordinator cannot tell.
-    async fn report(&self, own: &Report) -> Option<Report> {
-        let coordinator = NodeId(self.ctx.shared.map().data_nodes().next()?.id);
-        let address = self.ctx.shared.address_of(coordinator)?;
-        let request =
-            Outgoing::new(Kind::UsageReport, ServiceClass::Reclaim, REPORT_TIMEOUT, own.encode());
-        Report::decode(&self.ctx.caller.call(&address, request).await.ok()?.body).ok()
-    }
-
-    pub(crate) fn serve_usage_report(&self, request: &Incoming) -> Result<Response, Failure> {
-        let report = Report::decode(&request.body)?;
-        let (now, map, table) = (self.ctx.rt.now(), self.ctx.shared.map(), &self.engine.reports);
-        let mut by_node = table.by_node.borrow_mut();
-        by_node.retain(|_, (at, _)| now < *at + REPORT_LIFETIME);
-        if by_node.is_empty() {
-            table.since.set(now);
-        }
-        by_node.insert(report.usage.node, (now, report));
-        let reports: Vec<&Report> =
-            map.data_nodes().filter_map(|node| Some(&by_node.get(&node.id)?.1)).collect();
-        if reports.len() < map.data_nodes().count() && now < table.since.get() + COLLECTION_TIME {
-            return Err(Failure::new(Code::Busy, "some nodes have not reported their usage yet"));
-        }
-        let usages = reports.iter().map(|one| &one.usage);
-        let mut total = sum(usages.clone(), width(&map));
-        // The writers of a full slice cannot use the free space of another.
-        for slice in map.slices() {
-            let is_member = |one: &&Usage| {
-                one.capacity_bytes > 0
-                    && map.node(NodeId(one.node)).is_some_and(|n| n.slice == slice)
-            };
-            let shares = usages.clone().filter(is_member).map(|one| one.bottleneck_free_ppm);
-            total.bottleneck_free_ppm =
-                total.bottleneck_free_ppm.min(bottleneck(shares, width(&map)));
-        }
-        let needs = super::needs::find(&map, &reports, &total);
-        let detail = UsageDetail { levels: None, needs, has_needs: true };
-        Ok(Response::body(Report { usage: total, detail }.encode()))
+        boxed(|| self.reports.add_shard(own))
     }
 }
 
