@@ -109,6 +109,8 @@ pub struct ResidencyService {
     recovery: Rc<intent_recovery::IntentRecovery>,
     pinned: Rc<auto::PinnedCount>,
     reports: Rc<auto::Reports>,
+    schedule: Rc<auto::Schedule>,
+    pressure: Rc<auto::ClusterPressure>,
     started: Cell<bool>,
 }
 
@@ -119,7 +121,7 @@ impl ResidencyService {
         let file_ctx = FileContext::from(&ctx);
         let recovery = intent_recovery::IntentRecovery::new(file_ctx.clone(), partitions.clone());
         let engine = auto::Engine::default();
-        let pressure = engine.pressure.clone();
+        let pressure = Rc::<auto::ClusterPressure>::default();
         let flushes = Rc::<flush::Flushes>::default();
         let limits =
             limits::Limits::new(file_ctx.clone(), pressure.clone(), flushes.clone(), budget);
@@ -139,7 +141,7 @@ impl ResidencyService {
             partitions.clone(),
             groups.clone(),
             marks.clone(),
-            pressure,
+            pressure.clone(),
         );
         let regions = region::RegionRunner::new(
             file_ctx.clone(),
@@ -163,6 +165,7 @@ impl ResidencyService {
         );
         let pinned = auto::PinnedCount::new(file_ctx.clone(), partitions.clone(), files.clone());
         let reports = auto::Reports::new(file_ctx.clone());
+        let schedule = auto::Schedule::new(file_ctx.clone(), partitions.clone(), pressure.clone());
         Rc::new(Self {
             partitions,
             queue,
@@ -181,6 +184,8 @@ impl ResidencyService {
             recovery,
             pinned,
             reports,
+            schedule,
+            pressure,
             started: Cell::new(false),
             ctx,
             file_ctx,

@@ -164,11 +164,11 @@ impl ResidencyService {
         let is_queued = partition.state().regions.get(id)?.is_eligible(Work::Sync);
         if !is_queued
             || partition.is_draining()
-            || !self.engine.schedule.has_spare_slots(self.ctx.rt.now())
+            || !self.schedule.has_spare_slots(self.ctx.rt.now())
         {
             return None;
         }
-        if self.begin_region(&partition, id, Work::Sync, None)?.await {
+        if self.schedule.begin_region(&partition, id, Work::Sync, None)?.await {
             regions.borrow_mut().get_mut(&id)?.since = now;
         }
         Some(())

@@ -41,13 +41,14 @@ use bb_runtime::{Instant, boxed};
 use bb_transport::{Incoming, Role};
 use futures_util::future::LocalBoxFuture;
 
-use self::pressure::{Portion, Pressure, Thresholds};
+use self::pressure::{Pressure, Thresholds};
 use self::usage::Report;
 pub use self::usage::{NodeSpace, ShardUsage};
 use bb_partition::region::queues::Work;
 
 pub(super) use self::pinned::PinnedCount;
 pub(super) use self::promote::Promotions;
+pub(super) use self::schedule::Schedule;
 pub(super) use self::usage::Reports;
 use super::ResidencyService;
 
@@ -62,16 +63,13 @@ type SendReport = Box<dyn Fn(ShardUsage) -> LocalBoxFuture<'static, Option<Repor
 /// The state of a node's engine.
 #[derive(Default)]
 pub(super) struct Engine {
-    pub pressure: Rc<ClusterPressure>,
-    schedule: schedule::Schedule,
-    targets: targets::Targets,
     census: census::Census,
     aging: aging::Aging,
     has_full_device: Cell<bool>,
     quotas: quota::Enforcement,
 }
 
-/// The pressure of the whole cluster, which is at least that of any target. Only the engine sets it.
+/// The pressure of the whole cluster, which is at least that of any target. The schedule sets it.
 #[derive(Default)]
 pub(super) struct ClusterPressure(Cell<Pressure>);
 
@@ -114,7 +112,7 @@ impl ResidencyService {
             loop {
                 rt.sleep(BUSY_INTERVAL).await;
                 let Some(space) = space() else { return };
-                self.expire_holds();
+                self.schedule.expire_holds();
                 self.check_quotas();
                 self.check_ages();
                 engine
@@ -124,19 +122,25 @@ impl ResidencyService {
                 let is_full = engine.has_full_device.get() || space.is_metadata_tight();
                 self.files.set_space_needed(is_full && !thresholds.purges());
                 if thresholds.are_off() {
-                    self.follow(None, thresholds);
+                    self.schedule.follow(None, thresholds);
                     rt.sleep(IDLE_INTERVAL).await;
                     continue;
                 }
-                let own = self.measure(&space, thresholds);
+                let own = usage::measure(
+                    &self.ctx.shared,
+                    &self.partitions.all(),
+                    &self.schedule,
+                    &space,
+                    thresholds,
+                );
                 if own == reported && rt.now() < due {
                     continue;
                 }
                 let cluster = report(own.clone()).await;
                 let is_idle = cluster.as_ref().is_some_and(|cluster| cluster.usage.in_flight == 0);
-                self.follow(cluster, thresholds);
-                let is_settled =
-                    is_idle && engine.targets.all().iter().all(|t| t.spared.is_empty());
+                self.schedule.follow(cluster, thresholds);
+                let is_settled = is_idle
+                    && self.schedule.targets().iter().all(|target| target.spared.is_empty());
                 (reported, due) =
                     (own, rt.now() + if is_settled { IDLE_INTERVAL } else { BUSY_INTERVAL });
             }
@@ -148,42 +152,15 @@ impl ResidencyService {
         self.engine.has_full_device.get()
     }
 
-    /// Sets the quotas from the coordinator's reply, and starts their work.
-    fn follow(self: &Rc<Self>, cluster: Option<Report>, thresholds: Thresholds) {
-        let (engine, now, tick) = (&self.engine, self.ctx.rt.now(), self.ctx.shared.tick());
-        let whole =
-            cluster.as_ref().map(|all| engine.pressure.0.get().next(&all.usage, thresholds));
-        engine.pressure.0.set(whole.unwrap_or_default());
-        let needs = cluster.map(|all| all.detail.needs).unwrap_or_default();
-        engine.targets.update(&needs, now);
-        let (map, partitions) = (self.ctx.shared.map(), self.partitions.all());
-        for (target, need) in engine.targets.all().iter().zip(&needs) {
-            let pressure = target.pressure.get().next(&need.usage, thresholds.for_need(&need.id));
-            target.pressure.set(pressure);
-            let own = target.candidates(&map, &partitions);
-            target.spared.review(
-                pressure.is_short,
-                pressure.purge != Portion::default(),
-                now,
-                tick,
-            );
-            let (sync, purge) = (pressure.sync.of(own.unsynced), pressure.purge.of(own.purgeable));
-            for (at, wanted) in [(Work::Sync as usize, sync), (Work::Purge as usize, purge)] {
-                target.quota[at].set(wanted.minus(target.in_flight[at].get()));
-            }
-        }
-        Work::ALL.into_iter().for_each(|work| self.start_work(work));
-    }
-
     /// How long to delay a commit because its space is nearly full. A client has a limited amount
     /// of uncommitted data, so the delay limits its rate.
     pub fn commit_delay(&self, request: &Incoming) -> Option<Duration> {
-        if !self.engine.pressure.0.get().slows_writers() || request.peer.role != Role::Client {
+        if !self.pressure.0.get().slows_writers() || request.peer.role != Role::Client {
             return None;
         }
         let commit = Commit::decode(&request.body).ok()?;
         let bytes: u64 = commit.fragments.iter().map(|fragment| u64::from(fragment.len)).sum();
-        let (map, targets) = (self.ctx.shared.map(), self.engine.targets.all());
+        let (map, targets) = (self.ctx.shared.map(), self.schedule.targets());
         let filled = targets.iter().filter(|target| target.is_filled_by(&map, &commit.descriptor));
         filled.map(|target| target.pressure.get().delay(bytes)).max()
     }
@@ -192,9 +169,8 @@ impl ResidencyService {
     #[inline(never)]
     pub fn engine_status(self: &Rc<Self>) -> LocalBoxFuture<'_, EngineStatus> {
         boxed(|| async move {
-            let schedule = &self.engine.schedule;
             let pinned_bytes = self.pinned.bytes().await;
-            let (paused_files, paused) = schedule.paused();
+            let (paused_files, paused) = self.schedule.paused();
             EngineStatus {
                 pinned_bytes,
                 operations: self.queue.unfinished(),

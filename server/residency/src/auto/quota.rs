@@ -193,7 +193,7 @@ impl ResidencyService {
             let is_due = partition.state().regions.get(id).is_some_and(is_due);
             if is_due
                 && partition.serves()
-                && let Some(operation) = self.begin_region(partition, id, work, None)
+                && let Some(operation) = self.schedule.begin_region(partition, id, work, None)
             {
                 operation.await;
             }

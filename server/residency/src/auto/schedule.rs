@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::rc::Rc;
 use std::time::Duration;
 
+use bb_files::FileContext;
 use bb_partition::Partition;
 use bb_partition::region::mutation::RegionId;
 use bb_partition::region::queues::Work;
@@ -16,8 +17,11 @@ use bb_proto::meta::{FileStat, FileState, Residency};
 use bb_proto::{Code, Failure, Fid, Kind, PartitionId, RegionIndex};
 use bb_runtime::Instant;
 
-use super::targets::Target;
-use crate::ResidencyService;
+use super::ClusterPressure;
+use super::pressure::{Portion, Thresholds};
+use super::targets::{Target, Targets};
+use super::usage::Report;
+use crate::Partitions;
 
 /// The most regions that a shard has in flight for each kind of work. Small files need this many
 /// to keep the threads of the backing file system busy.
@@ -51,8 +55,11 @@ struct Hold {
 }
 
 /// The state of a node's automatic syncs and purges.
-#[derive(Default)]
-pub(super) struct Schedule {
+pub(crate) struct Schedule {
+    ctx: FileContext,
+    partitions: Rc<dyn Partitions>,
+    pressure: Rc<ClusterPressure>,
+    targets: Targets,
     /// The regions in flight for each kind of work.
     in_flight: [Cell<u64>; 2],
     holds: RefCell<BTreeMap<HoldKey, Hold>>,
@@ -62,6 +69,27 @@ pub(super) struct Schedule {
 }
 
 impl Schedule {
+    pub(crate) fn new(
+        ctx: FileContext,
+        partitions: Rc<dyn Partitions>,
+        pressure: Rc<ClusterPressure>,
+    ) -> Rc<Self> {
+        Rc::new(Self {
+            ctx,
+            partitions,
+            pressure,
+            targets: Targets::default(),
+            in_flight: Default::default(),
+            holds: RefCell::default(),
+            deadlines: RefCell::default(),
+            outage_until: Cell::default(),
+        })
+    }
+
+    pub(super) fn targets(&self) -> Vec<Rc<Target>> {
+        self.targets.all()
+    }
+
     pub(super) fn in_flight(&self) -> u64 {
         self.in_flight.iter().map(Cell::get).sum()
     }
@@ -101,25 +129,42 @@ impl Schedule {
         assert!(had_deadline, "each hold has a deadline");
         Some(hold)
     }
-}
 
-/// Whether this node serves any data of the file in `partition` that `work` would process.
-fn has_work(partition: &Partition, fid: Fid, work: Work) -> bool {
-    let state = partition.state();
-    let has = |id| state.regions.get(id).is_some_and(|region| region.volume(work).bytes > 0);
-    partition.serves() && state.regions.of_file(fid).any(has)
-}
+    /// Sets the quotas from the coordinator's reply, and starts their work.
+    pub(super) fn follow(self: &Rc<Self>, cluster: Option<Report>, thresholds: Thresholds) {
+        let now = self.ctx.rt.now();
+        let tick = self.ctx.shared.tick();
+        let whole = cluster.as_ref().map(|all| self.pressure.0.get().next(&all.usage, thresholds));
+        self.pressure.0.set(whole.unwrap_or_default());
+        let needs = cluster.map(|all| all.detail.needs).unwrap_or_default();
+        self.targets.update(&needs, now);
+        let (map, partitions) = (self.ctx.shared.map(), self.partitions.all());
+        for (target, need) in self.targets.all().iter().zip(&needs) {
+            let pressure = target.pressure.get().next(&need.usage, thresholds.for_need(&need.id));
+            target.pressure.set(pressure);
+            let own = target.candidates(&map, &partitions);
+            target.spared.review(
+                pressure.is_short,
+                pressure.purge != Portion::default(),
+                now,
+                tick,
+            );
+            let (sync, purge) = (pressure.sync.of(own.unsynced), pressure.purge.of(own.purgeable));
+            for (at, wanted) in [(Work::Sync as usize, sync), (Work::Purge as usize, purge)] {
+                target.quota[at].set(wanted.minus(target.in_flight[at].get()));
+            }
+        }
+        Work::ALL.into_iter().for_each(|work| self.start_work(work));
+    }
 
-impl ResidencyService {
     /// Starts operations for the targets that have a quota left. They share the free slots.
-    pub(super) fn start_work(self: &Rc<Self>, work: Work) {
-        let schedule = &self.engine.schedule;
-        let in_flight = &schedule.in_flight[work as usize];
+    fn start_work(self: &Rc<Self>, work: Work) {
+        let in_flight = &self.in_flight[work as usize];
         // Start in batches, because each call looks at all partitions.
-        if in_flight.get() > IN_FLIGHT_MAX / 2 || self.ctx.rt.now() < schedule.outage_until.get() {
+        if in_flight.get() > IN_FLIGHT_MAX / 2 || self.ctx.rt.now() < self.outage_until.get() {
             return;
         }
-        let mut targets = self.engine.targets.all();
+        let mut targets = self.targets.all();
         targets.retain(|target| target.quota[work as usize].get() != Volume::default());
         for (left, target) in (1..=targets.len() as u64).rev().zip(&targets) {
             self.start_regions(target, work, (IN_FLIGHT_MAX - in_flight.get()).div_ceil(left));
@@ -129,7 +174,7 @@ impl ResidencyService {
     /// Starts operations on up to `slots` regions that help `target`, in the order of priority.
     fn start_regions(self: &Rc<Self>, target: &Rc<Target>, work: Work, mut slots: u64) {
         let (map, tick) = (self.ctx.shared.map(), self.ctx.shared.tick());
-        let (targets, quota) = (&self.engine.targets, &target.quota[work as usize]);
+        let (targets, quota) = (&self.targets, &target.quota[work as usize]);
         let mut partitions = self.partitions.all();
         partitions.retain(|one| !one.is_draining() && target.covers(&map, one.id()));
         let offer = |at: usize| {
@@ -164,7 +209,6 @@ impl ResidencyService {
         work: Work,
         target: Option<Rc<Target>>,
     ) -> Option<impl Future<Output = bool> + use<>> {
-        let schedule = &self.engine.schedule;
         partition.set_exempt(id, work, true);
         let state = partition.state();
         // An unpin puts the regions in the record's partition back.
@@ -187,11 +231,11 @@ impl ResidencyService {
             target.quota[work as usize].update(|quota| quota.minus(volume));
             target.in_flight[work as usize].update(|in_flight| in_flight.plus(volume));
         }
-        schedule.in_flight[work as usize].update(|count| count + 1);
+        self.in_flight[work as usize].update(|count| count + 1);
         let (this, partition) = (self.clone(), partition.clone());
         Some(async move {
-            let result = this.file_ctx.call_file(Kind::AutoOperation, id.fid, &request).await;
-            let regions = &this.engine.schedule.in_flight[work as usize];
+            let result = this.ctx.call_file(Kind::AutoOperation, id.fid, &request).await;
+            let regions = &this.in_flight[work as usize];
             if let Some(target) = target {
                 target.in_flight[work as usize].update(|in_flight| in_flight.minus(volume));
             }
@@ -205,7 +249,7 @@ impl ResidencyService {
     }
 
     fn is_held(&self, partition: &Rc<Partition>, fid: Fid, work: Work) -> bool {
-        let holds = self.engine.schedule.holds.borrow();
+        let holds = self.holds.borrow();
         // The replica may have been removed and created again since the hold began.
         let applies = |hold: &Hold| !hold.is_lifted && Rc::ptr_eq(&hold.partition, partition);
         holds.get(&(work, partition.id(), fid)).is_some_and(applies)
@@ -218,13 +262,13 @@ impl ResidencyService {
         work: Work,
         result: Result<AutoReply, Failure>,
     ) {
-        let (schedule, key) = (&self.engine.schedule, (work, partition.id(), id.fid));
+        let key = (work, partition.id(), id.fid);
         if self.is_held(partition, id.fid, work) {
             return;
         }
         partition.set_exempt(id, work, false);
-        let before = schedule.remove(key);
-        let has_record = self.file_ctx.partition_of(id.fid, RegionIndex(0)) == partition.id();
+        let before = self.remove(key);
+        let has_record = self.ctx.partition_of(id.fid, RegionIndex(0)) == partition.id();
         let (reason, duration) = match result {
             Ok(reply) if reply.pinned && !has_record => (Reason::Pinned, PIN_CHECK_INTERVAL),
             Ok(reply) if reply.bytes > 0 || !has_work(partition, id.fid, work) => return,
@@ -233,7 +277,7 @@ impl ResidencyService {
                 Code::Busy | Code::Fenced | Code::Cancelled => (Reason::Busy, HOLD_MIN),
                 // The status reports the outage, which is not this file's fault.
                 Code::BfsUnavailable => {
-                    return schedule.outage_until.set(self.ctx.rt.now() + HOLD_MIN);
+                    return self.outage_until.set(self.ctx.rt.now() + HOLD_MIN);
                 }
                 _ if !has_work(partition, id.fid, work) => return,
                 _ => {
@@ -248,7 +292,7 @@ impl ResidencyService {
         };
         partition.set_file_exempt(id.fid, work, true);
         let until = self.ctx.rt.now() + duration;
-        schedule.insert(
+        self.insert(
             key,
             Hold { partition: partition.clone(), reason, duration, until, is_lifted: false },
         );
@@ -256,14 +300,14 @@ impl ResidencyService {
 
     /// Puts the files whose holds have expired back into their queues.
     pub(super) fn expire_holds(self: &Rc<Self>) {
-        let (schedule, now) = (&self.engine.schedule, self.ctx.rt.now());
+        let now = self.ctx.rt.now();
         loop {
-            let due = schedule.deadlines.borrow().first().filter(|(at, _)| *at <= now).copied();
+            let due = self.deadlines.borrow().first().filter(|(at, _)| *at <= now).copied();
             let Some((_, key @ (work, _, fid))) = due else { return };
-            let Some(hold) = schedule.remove(key) else { return };
+            let Some(hold) = self.remove(key) else { return };
             let is_needed = has_work(&hold.partition, fid, work);
             if is_needed && hold.reason == Reason::Pinned {
-                schedule.insert(key, Hold { until: now + hold.duration, ..hold });
+                self.insert(key, Hold { until: now + hold.duration, ..hold });
                 let this = self.clone();
                 self.ctx.rt.spawn(async move { this.check_pin(key).await });
                 continue;
@@ -272,7 +316,7 @@ impl ResidencyService {
                 hold.partition.set_file_exempt(fid, work, false);
             }
             if is_needed && hold.reason != Reason::Busy {
-                schedule.insert(key, Hold { until: now + PAUSE_MAX, is_lifted: true, ..hold });
+                self.insert(key, Hold { until: now + PAUSE_MAX, is_lifted: true, ..hold });
             }
         }
     }
@@ -281,11 +325,18 @@ impl ResidencyService {
     async fn check_pin(&self, key @ (work, _, fid): HoldKey) {
         let query = FileStat { fid: fid.into(), ..FileStat::default() };
         let file: Result<FileState, Failure> =
-            self.file_ctx.call_file(Kind::FileStat, fid, &query).await;
+            self.ctx.call_file(Kind::FileStat, fid, &query).await;
         if file.is_ok_and(|file| !file.pinned)
-            && let Some(hold) = self.engine.schedule.remove(key)
+            && let Some(hold) = self.remove(key)
         {
             hold.partition.set_file_exempt(fid, work, false);
         }
     }
+}
+
+/// Whether this node serves any data of the file in `partition` that `work` would process.
+fn has_work(partition: &Partition, fid: Fid, work: Work) -> bool {
+    let state = partition.state();
+    let has = |id| state.regions.get(id).is_some_and(|region| region.volume(work).bytes > 0);
+    partition.serves() && state.regions.of_file(fid).any(has)
 }

@@ -11,7 +11,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_cluster::ClusterMap;
+use bb_context::Shared;
 use bb_files::FileContext;
+use bb_partition::Partition;
 use bb_proto::engine::Usage;
 use bb_proto::meta::{decode, encode};
 use bb_proto::needs::{Levels, Need, NeedId, UsageDetail};
@@ -22,6 +24,7 @@ use futures_util::future::LocalBoxFuture;
 
 use super::BUSY_INTERVAL;
 use super::pressure::{TIGHT, Thresholds, WHOLE, share};
+use super::schedule::Schedule;
 use super::targets::Target;
 use crate::ResidencyService;
 
@@ -157,6 +160,42 @@ fn merge_details(shards: &[&Report]) -> UsageDetail {
     UsageDetail { levels: Some(levels), needs, has_needs: false }
 }
 
+/// This shard's usage. The cost does not depend on the number of regions.
+pub(super) fn measure(
+    shared: &Shared,
+    partitions: &[Rc<Partition>],
+    schedule: &Schedule,
+    space: &NodeSpace,
+    thresholds: Thresholds,
+) -> ShardUsage {
+    let map = shared.map();
+    let (devices, levels) = (space.devices.iter().map(|one| one.1), space.levels(thresholds));
+    let mut usage = Usage {
+        capacity_bytes: devices.clone().map(|(capacity, _)| capacity).sum(),
+        free_bytes: devices.clone().map(|(_, free)| free).sum(),
+        metadata_ppm: levels.partitions_ppm.max(levels.block_tables_ppm),
+        in_flight: schedule.in_flight(),
+        ..Target::default().candidates(&map, partitions)
+    };
+    for partition in partitions {
+        let state = partition.state();
+        let groups = state.pgs.totals();
+        usage.held_bytes += groups.allocated_bytes - groups.dead_bytes;
+        usage.freeing_bytes += state.pgs.freeing_bytes();
+    }
+    let needs = schedule.targets().into_iter().map(|target| Need {
+        id: target.id.clone(),
+        usage: target.candidates(&map, partitions),
+        ..Need::default()
+    });
+    let detail = UsageDetail { levels: Some(levels), needs: needs.collect(), has_needs: false };
+    ShardUsage {
+        shard: shared.shard.index,
+        report: Report { usage, detail },
+        free_shares: devices.map(|(capacity, free)| share(free, capacity)).collect(),
+    }
+}
+
 impl Reports {
     pub(crate) fn new(ctx: FileContext) -> Rc<Self> {
         Rc::new(Self {
@@ -240,36 +279,6 @@ impl Reports {
 }
 
 impl ResidencyService {
-    /// This shard's usage. The cost does not depend on the number of regions.
-    pub(super) fn measure(&self, space: &NodeSpace, thresholds: Thresholds) -> ShardUsage {
-        let (map, partitions) = (self.ctx.shared.map(), self.partitions.all());
-        let (devices, levels) = (space.devices.iter().map(|one| one.1), space.levels(thresholds));
-        let mut usage = Usage {
-            capacity_bytes: devices.clone().map(|(capacity, _)| capacity).sum(),
-            free_bytes: devices.clone().map(|(_, free)| free).sum(),
-            metadata_ppm: levels.partitions_ppm.max(levels.block_tables_ppm),
-            in_flight: self.engine.schedule.in_flight(),
-            ..Target::default().candidates(&map, &partitions)
-        };
-        for partition in &partitions {
-            let state = partition.state();
-            let groups = state.pgs.totals();
-            usage.held_bytes += groups.allocated_bytes - groups.dead_bytes;
-            usage.freeing_bytes += state.pgs.freeing_bytes();
-        }
-        let needs = self.engine.targets.all().into_iter().map(|target| Need {
-            id: target.id.clone(),
-            usage: target.candidates(&map, &partitions),
-            ..Need::default()
-        });
-        let detail = UsageDetail { levels: Some(levels), needs: needs.collect(), has_needs: false };
-        ShardUsage {
-            shard: self.ctx.shared.shard.index,
-            report: Report { usage, detail },
-            free_shares: devices.map(|(capacity, free)| share(free, capacity)).collect(),
-        }
-    }
-
     /// Takes the usage of one of this node's shards, and returns the cluster's if it is known. The
     /// coordinator gets no more reports from a node with many shards than from a node with one.
     #[inline(never)]
