@@ -103,7 +103,7 @@ pub struct ResidencyService {
     marks: Rc<marks::Marks>,
     packer: pack::Packer,
     blocked: Rc<blocked::BlockedFiles>,
-    engine: auto::Engine,
+    has_full_device: Cell<bool>,
     flushes: Rc<flush::Flushes>,
     publishing: Rc<publishing::Publishing>,
     recovery: Rc<intent_recovery::IntentRecovery>,
@@ -111,6 +111,8 @@ pub struct ResidencyService {
     reports: Rc<auto::Reports>,
     schedule: Rc<auto::Schedule>,
     pressure: Rc<auto::ClusterPressure>,
+    quotas: Rc<auto::Quotas>,
+    aging: Rc<auto::Aging>,
     started: Cell<bool>,
 }
 
@@ -120,7 +122,6 @@ impl ResidencyService {
         let budget = (ctx.pool.stats().total_bytes / POOL_DIVISOR).max(BUDGET_BYTES_MIN);
         let file_ctx = FileContext::from(&ctx);
         let recovery = intent_recovery::IntentRecovery::new(file_ctx.clone(), partitions.clone());
-        let engine = auto::Engine::default();
         let pressure = Rc::<auto::ClusterPressure>::default();
         let flushes = Rc::<flush::Flushes>::default();
         let limits =
@@ -166,6 +167,8 @@ impl ResidencyService {
         let pinned = auto::PinnedCount::new(file_ctx.clone(), partitions.clone(), files.clone());
         let reports = auto::Reports::new(file_ctx.clone());
         let schedule = auto::Schedule::new(file_ctx.clone(), partitions.clone(), pressure.clone());
+        let quotas = auto::Quotas::new(file_ctx.clone(), partitions.clone(), schedule.clone());
+        let aging = auto::Aging::new(file_ctx.clone(), partitions.clone(), schedule.clone());
         Rc::new(Self {
             partitions,
             queue,
@@ -179,13 +182,15 @@ impl ResidencyService {
             marks,
             packer,
             blocked,
-            engine,
+            has_full_device: Cell::new(false),
             flushes,
             recovery,
             pinned,
             reports,
             schedule,
             pressure,
+            quotas,
+            aging,
             started: Cell::new(false),
             ctx,
             file_ctx,
@@ -251,7 +256,7 @@ impl ResidencyService {
                 Kind::PinnedSpace => {
                     Ok(Response::body(bb_proto::meta::encode(&self.pinned.space())))
                 }
-                Kind::GroupUsage => self.serve_group_usage(&request).await,
+                Kind::GroupUsage => self.quotas.serve(&request).await,
                 Kind::OperationList => self.serve_operation_list(&request).await,
                 Kind::Flush => self.serve_flush(&request).await,
                 kind => Err(Failure::unhandled(kind)),

@@ -1,5 +1,4 @@
-//! Syncs dirty data because of its age (the setting `sync-age`), and files that have overwritten a
-//! saved version.
+//! Syncs dirty data because of its age (the setting `sync-age`).
 //!
 //! A scan finds the regions with unsynced data, so the data path does nothing for this. After a
 //! failover, the age of a region starts again at its last write.
@@ -10,16 +9,16 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_partition::region::mutation::{Range, RegionId};
+use bb_files::FileContext;
+use bb_partition::region::mutation::RegionId;
 use bb_partition::region::queues::Work;
-use bb_proto::meta::Residency;
 use bb_proto::{PartitionId, Tick};
 use bb_runtime::Instant;
 use futures_util::stream::{self, StreamExt};
 
 use super::census::{Cursor, REGIONS_PER_SHARD};
-use crate::ResidencyService;
-use crate::file_jobs::{FileJob, Origin};
+use super::schedule::Schedule;
+use crate::Partitions;
 
 /// Data that never rests is synced after this many times the age.
 const RESTLESS_FACTOR: u64 = 6;
@@ -47,8 +46,11 @@ impl Unsynced {
     }
 }
 
-#[derive(Default)]
-pub(super) struct Aging {
+/// The ages of a shard's unsynced regions.
+pub(crate) struct Aging {
+    ctx: FileContext,
+    partitions: Rc<dyn Partitions>,
+    schedule: Rc<Schedule>,
     regions: RefCell<BTreeMap<RegionId, Unsynced>>,
     oldest: Cell<Option<Tick>>,
     next_scan: Cell<Instant>,
@@ -56,52 +58,55 @@ pub(super) struct Aging {
     is_syncing: Cell<bool>,
 }
 
-impl ResidencyService {
-    /// The age of this shard's oldest unsynced data, as of the last scan.
-    pub fn unsynced_seconds(&self) -> Option<u64> {
-        Some(self.ctx.shared.tick().0.saturating_sub(self.engine.aging.oldest.get()?.0))
+impl Aging {
+    pub(crate) fn new(
+        ctx: FileContext,
+        partitions: Rc<dyn Partitions>,
+        schedule: Rc<Schedule>,
+    ) -> Rc<Self> {
+        Rc::new(Self {
+            ctx,
+            partitions,
+            schedule,
+            regions: RefCell::default(),
+            oldest: Cell::default(),
+            next_scan: Cell::default(),
+            is_scanning: Cell::default(),
+            is_syncing: Cell::default(),
+        })
+    }
+
+    /// When the oldest unsynced data was written, as of the last scan.
+    pub(super) const fn oldest(&self) -> Option<Tick> {
+        self.oldest.get()
     }
 
     /// The setting in ticks, or `None` while it is off.
-    fn sync_age(&self) -> Option<u64> {
+    pub(super) fn sync_age(&self) -> Option<u64> {
         let shared = &self.ctx.shared;
         let age = u64::try_from(shared.annex().sync_age_seconds()).ok();
         age.filter(|_| shared.map().policy().sync_percent() >= 0)
     }
 
     /// Starts the work that is due.
-    pub(super) fn check_ages(self: &Rc<Self>) {
-        let aging = &self.engine.aging;
-        self.sync_overwritten();
-        if self.ctx.rt.now() < aging.next_scan.get() || aging.is_scanning.replace(true) {
+    pub(super) fn check(self: &Rc<Self>) {
+        if self.ctx.rt.now() < self.next_scan.get() || self.is_scanning.replace(true) {
             return;
         }
         let this = self.clone();
         self.ctx.rt.spawn(async move {
-            let aging = &this.engine.aging;
             let has_due = this.scan_ages().await;
-            aging.is_scanning.set(false);
-            if has_due && !aging.is_syncing.replace(true) {
+            let was_scanning = this.is_scanning.replace(false);
+            assert!(was_scanning, "one scan of the ages runs at a time");
+            if has_due && !this.is_syncing.replace(true) {
                 this.sync_aged().await;
-                aging.is_syncing.set(false);
+                this.is_syncing.set(false);
             }
         });
     }
 
-    fn sync_overwritten(self: &Rc<Self>) {
-        for (partition, fid) in self.files.take_overwritten() {
-            if self.sync_age().is_some() {
-                let mut job =
-                    FileJob::new(self.queue.new_op(), fid, partition, Residency::Sync, Range::ALL);
-                job.origin = Origin::Engine;
-                self.queue.submit(&self.runner, job);
-            }
-        }
-    }
-
     /// Returns true if a region is due.
     async fn scan_ages(&self) -> bool {
-        let aging = &self.engine.aging;
         let age = self.sync_age();
         let now = self.ctx.shared.tick();
         let mut found = BTreeMap::new();
@@ -113,11 +118,8 @@ impl ResidencyService {
             while let Some(batch) = cursor.next(&partition) {
                 count += batch.len() as u64;
                 for (id, holding) in batch.into_iter().filter(|(_, holding)| holding.dirty > 0) {
-                    let since = aging
-                        .regions
-                        .borrow()
-                        .get(&id)
-                        .map_or(holding.written, |known| known.since);
+                    let since =
+                        self.regions.borrow().get(&id).map_or(holding.written, |known| known.since);
                     let is_queued = partition
                         .state()
                         .regions
@@ -136,14 +138,14 @@ impl ResidencyService {
                 self.ctx.rt.yield_now().await;
             }
         }
-        aging.regions.replace(found);
-        aging.oldest.set(oldest);
-        aging.next_scan.set(self.ctx.rt.now() + REGIONS_PER_SHARD.cost(count).max(PAUSE_MIN));
+        self.regions.replace(found);
+        self.oldest.set(oldest);
+        self.next_scan.set(self.ctx.rt.now() + REGIONS_PER_SHARD.cost(count).max(PAUSE_MIN));
         has_due
     }
 
-    async fn sync_aged(self: &Rc<Self>) {
-        let regions = &self.engine.aging.regions;
+    async fn sync_aged(&self) {
+        let regions = &self.regions;
         let after = |bound| regions.borrow().range((bound, Unbounded)).next().map(|(id, _)| *id);
         let ids = std::iter::successors(after(Unbounded), |id| after(Excluded(*id)));
         stream::iter(ids)
@@ -154,8 +156,8 @@ impl ResidencyService {
             .await;
     }
 
-    async fn sync_if_aged(self: &Rc<Self>, id: RegionId) -> Option<()> {
-        let regions = &self.engine.aging.regions;
+    async fn sync_if_aged(&self, id: RegionId) -> Option<()> {
+        let regions = &self.regions;
         let now = self.ctx.shared.tick();
         let age = self.sync_age()?;
         let region = regions.borrow().get(&id).copied().filter(|region| region.is_due(now, age))?;

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
+use bb_files::FileContext;
 use bb_partition::Partition;
 use bb_partition::region::mutation::RegionId;
 use bb_partition::region::queues::Holding;
@@ -19,7 +20,7 @@ use bb_runtime::limiter::Rate;
 use bb_runtime::sync::Notify;
 use futures_util::stream::{self, StreamExt};
 
-use crate::ResidencyService;
+use crate::Partitions;
 
 /// How long a request waits for the count. It then gets the previous result.
 const COUNT_WAIT: Duration = Duration::from_secs(1);
@@ -56,36 +57,6 @@ struct Counted {
     expires_at: Instant,
 }
 
-#[derive(Default)]
-pub(super) struct Census {
-    files: RefCell<BTreeMap<Fid, KnownFile>>,
-    last: RefCell<Counted>,
-    /// The number of counts that have begun, and of those that have ended.
-    begun: Cell<u64>,
-    ended: Cell<u64>,
-    changed: Notify,
-}
-
-impl Census {
-    /// The group of a file, as of the last lookup.
-    pub(super) fn group_of(&self, fid: Fid) -> Option<u32> {
-        self.files.borrow().get(&fid)?.gid
-    }
-
-    /// The tick that the ages of the last count refer to.
-    pub(super) fn tick(&self) -> Tick {
-        self.last.borrow().tick
-    }
-
-    pub(super) const fn begun(&self) -> u64 {
-        self.begun.get()
-    }
-
-    pub(super) const fn ended(&self) -> u64 {
-        self.ended.get()
-    }
-}
-
 /// The index into [`GroupUsage::evictable_bytes`].
 pub(super) const fn age_class(holding: &Holding, now: Tick) -> u32 {
     now.0.saturating_sub(holding.written.0).saturating_add(1).ilog2()
@@ -107,31 +78,74 @@ impl Cursor {
     }
 }
 
-impl ResidencyService {
+/// The counts of a shard, and its cache of the files' groups.
+pub(super) struct Census {
+    ctx: FileContext,
+    partitions: Rc<dyn Partitions>,
+    files: RefCell<BTreeMap<Fid, KnownFile>>,
+    last: RefCell<Counted>,
+    /// The number of counts that have begun, and of those that have ended.
+    begun: Cell<u64>,
+    ended: Cell<u64>,
+    changed: Notify,
+}
+
+impl Census {
+    pub(super) fn new(ctx: FileContext, partitions: Rc<dyn Partitions>) -> Rc<Self> {
+        Rc::new(Self {
+            ctx,
+            partitions,
+            files: RefCell::default(),
+            last: RefCell::default(),
+            begun: Cell::default(),
+            ended: Cell::default(),
+            changed: Notify::new(),
+        })
+    }
+
+    /// The group of a file, as of the last lookup.
+    pub(super) fn group_of(&self, fid: Fid) -> Option<u32> {
+        self.files.borrow().get(&fid)?.gid
+    }
+
+    /// The tick that the ages of the last count refer to.
+    pub(super) fn tick(&self) -> Tick {
+        self.last.borrow().tick
+    }
+
+    pub(super) const fn begun(&self) -> u64 {
+        self.begun.get()
+    }
+
+    pub(super) const fn ended(&self) -> u64 {
+        self.ended.get()
+    }
+
     /// The usage of this shard's regions. Starts a count, unless the last one is recent.
     pub(super) async fn group_usage(self: &Rc<Self>) -> GroupUsageReply {
-        let (census, rt) = (&self.engine.census, &self.ctx.rt);
+        let rt = &self.ctx.rt;
         let has_same_partitions = || {
             let served = self.partitions.all().into_iter().map(|partition| partition.id());
-            served.eq(census.last.borrow().partitions.iter().copied())
+            served.eq(self.last.borrow().partitions.iter().copied())
         };
-        let is_due = rt.now() >= census.last.borrow().repeat_at || !has_same_partitions();
-        let ended = census.changed.notified();
-        if is_due && census.begun() == census.ended() {
-            census.begun.update(|count| count + 1);
+        let is_due = rt.now() >= self.last.borrow().repeat_at || !has_same_partitions();
+        let ended = self.changed.notified();
+        if is_due && self.begun() == self.ended() {
+            self.begun.update(|count| count + 1);
             let this = self.clone();
             rt.spawn(async move { this.count_groups().await });
         }
-        if census.begun() > census.ended() {
+        if self.begun() > self.ended() {
             let _ = rt.timeout(COUNT_WAIT, ended).await;
         }
-        let last = census.last.borrow();
+        let last = self.last.borrow();
         let is_counting = rt.now() >= last.expires_at || !has_same_partitions();
         GroupUsageReply { is_counting, ..last.usage.clone() }
     }
 
     async fn count_groups(&self) {
-        let (census, rt, map) = (&self.engine.census, &self.ctx.rt, self.ctx.shared.map());
+        let rt = &self.ctx.rt;
+        let map = self.ctx.shared.map();
         let (began, tick, partitions) = (rt.now(), self.ctx.shared.tick(), self.partitions.all());
         let mut groups: BTreeMap<u32, GroupUsage> = BTreeMap::new();
         let (mut unattributed_bytes, mut regions) = (0, 0);
@@ -141,7 +155,7 @@ impl ResidencyService {
                 self.look_up_groups(batch.iter().map(|(id, _)| id.fid).collect()).await;
                 for (id, holding) in batch {
                     regions += 1;
-                    let Some(gid) = census.group_of(id.fid) else {
+                    let Some(gid) = self.group_of(id.fid) else {
                         unattributed_bytes += holding.dirty + holding.clean;
                         continue;
                     };
@@ -156,9 +170,9 @@ impl ResidencyService {
                 rt.yield_now().await;
             }
         }
-        census.files.borrow_mut().retain(|_, file| file.count == census.begun());
+        self.files.borrow_mut().retain(|_, file| file.count == self.begun());
         let repeat_at = rt.now() + REGIONS_PER_SHARD.cost(regions).saturating_sub(FREE_PAUSE);
-        census.last.replace(Counted {
+        self.last.replace(Counted {
             usage: GroupUsageReply {
                 groups: groups.into_values().collect(),
                 unattributed_bytes,
@@ -171,17 +185,17 @@ impl ResidencyService {
             // The result serves while the next count runs.
             expires_at: repeat_at + rt.now().since(began) + GROUP_LIFETIME_MIN,
         });
-        census.ended.update(|count| count + 1);
-        assert_eq!(census.ended(), census.begun(), "one count of the groups runs at a time");
-        census.changed.notify_all();
+        self.ended.update(|count| count + 1);
+        assert_eq!(self.ended(), self.begun(), "one count of the groups runs at a time");
+        self.changed.notify_all();
     }
 
     /// Brings the cache up to date for some files.
     async fn look_up_groups(&self, mut fids: BTreeSet<Fid>) {
-        let (census, rt) = (&self.engine.census, &self.ctx.rt);
-        let (count, now) = (census.begun(), rt.now());
+        let rt = &self.ctx.rt;
+        let (count, now) = (self.begun(), rt.now());
         {
-            let mut files = census.files.borrow_mut();
+            let mut files = self.files.borrow_mut();
             let rate = LOOKUPS_PER_NODE.divided_by(self.ctx.shared.shard.count.into());
             let lifetime = rate.cost(files.len() as u64).max(GROUP_LIFETIME_MIN);
             fids.retain(|fid| {
@@ -194,15 +208,15 @@ impl ResidencyService {
         }
         let look_up = async |fid| {
             let found = rt.timeout(LOOKUP_TIMEOUT, self.group_on_bfs(fid)).await.ok().flatten();
-            let gid = found.or_else(|| census.group_of(fid));
-            census.files.borrow_mut().insert(fid, KnownFile { gid, looked_up: rt.now(), count });
+            let gid = found.or_else(|| self.group_of(fid));
+            self.files.borrow_mut().insert(fid, KnownFile { gid, looked_up: rt.now(), count });
         };
         stream::iter(fids).for_each_concurrent(LOOKUPS_IN_FLIGHT, look_up).await;
     }
 
     async fn group_on_bfs(&self, fid: Fid) -> Option<u32> {
         let query = FileStat { fid: fid.into(), ..FileStat::default() };
-        let file: FileState = self.file_ctx.call_file(Kind::FileStat, fid, &query).await.ok()?;
+        let file: FileState = self.ctx.call_file(Kind::FileStat, fid, &query).await.ok()?;
         Some(self.ctx.bfs.stat(&file.binding?).await.ok()?.gid)
     }
 }

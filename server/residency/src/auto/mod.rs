@@ -12,7 +12,7 @@
 //! | `targets` | which regions make room there |
 //! | `schedule` | the choice of regions; pins and pauses |
 //! | `serve` | the operations, on the file's primary |
-//! | `aging` | syncs because of age, and of overwritten files |
+//! | `aging` | syncs because of age |
 //! | `staged` | sparing recently prestaged data |
 //! | `promote` | auto-prestage |
 //! | `pinned` | the count of pinned bytes |
@@ -44,13 +44,18 @@ use futures_util::future::LocalBoxFuture;
 use self::pressure::{Pressure, Thresholds};
 use self::usage::Report;
 pub use self::usage::{NodeSpace, ShardUsage};
+use bb_partition::region::mutation::Range;
 use bb_partition::region::queues::Work;
+use bb_proto::meta::Residency;
 
+pub(super) use self::aging::Aging;
 pub(super) use self::pinned::PinnedCount;
 pub(super) use self::promote::Promotions;
+pub(super) use self::quota::Quotas;
 pub(super) use self::schedule::Schedule;
 pub(super) use self::usage::Reports;
 use super::ResidencyService;
+use super::file_jobs::{FileJob, Origin};
 
 /// Interval between reports while a node's usage changes or work is due.
 const BUSY_INTERVAL: Duration = Duration::from_millis(50);
@@ -59,15 +64,6 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reports a shard's usage, and returns the cluster's if it is known.
 type SendReport = Box<dyn Fn(ShardUsage) -> LocalBoxFuture<'static, Option<Report>>>;
-
-/// The state of a node's engine.
-#[derive(Default)]
-pub(super) struct Engine {
-    census: census::Census,
-    aging: aging::Aging,
-    has_full_device: Cell<bool>,
-    quotas: quota::Enforcement,
-}
 
 /// The pressure of the whole cluster, which is at least that of any target. The schedule sets it.
 #[derive(Default)]
@@ -107,19 +103,19 @@ impl ResidencyService {
         report: SendReport,
     ) -> LocalBoxFuture<'static, ()> {
         boxed(|| async move {
-            let (rt, engine) = (&self.ctx.rt, &self.engine);
+            let rt = &self.ctx.rt;
             let (mut reported, mut due) = (ShardUsage::default(), Instant::default());
             loop {
                 rt.sleep(BUSY_INTERVAL).await;
                 let Some(space) = space() else { return };
                 self.schedule.expire_holds();
-                self.check_quotas();
-                self.check_ages();
-                engine
-                    .has_full_device
+                self.quotas.check();
+                self.sync_overwritten();
+                self.aging.check();
+                self.has_full_device
                     .set(space.devices.iter().any(|(_, (capacity, free))| *free < capacity / 8));
                 let thresholds = Thresholds::of(&self.ctx.shared.map().policy());
-                let is_full = engine.has_full_device.get() || space.is_metadata_tight();
+                let is_full = self.has_full_device.get() || space.is_metadata_tight();
                 self.files.set_space_needed(is_full && !thresholds.purges());
                 if thresholds.are_off() {
                     self.schedule.follow(None, thresholds);
@@ -147,9 +143,26 @@ impl ResidencyService {
         })
     }
 
+    /// Syncs the files that have overwritten a saved version.
+    fn sync_overwritten(&self) {
+        for (partition, fid) in self.files.take_overwritten() {
+            if self.aging.sync_age().is_some() {
+                let mut job =
+                    FileJob::new(self.queue.new_op(), fid, partition, Residency::Sync, Range::ALL);
+                job.origin = Origin::Engine;
+                self.queue.submit(&self.runner, job);
+            }
+        }
+    }
+
+    /// The age of this shard's oldest unsynced data, as of the last scan.
+    pub fn unsynced_seconds(&self) -> Option<u64> {
+        Some(self.ctx.shared.tick().0.saturating_sub(self.aging.oldest()?.0))
+    }
+
     /// Whether a device of this node has less than an eighth of its space left.
     pub const fn has_full_device(&self) -> bool {
-        self.engine.has_full_device.get()
+        self.has_full_device.get()
     }
 
     /// How long to delay a commit because its space is nearly full. A client has a limited amount

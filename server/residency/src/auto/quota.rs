@@ -10,6 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_context::authorize::{check_server, effective_credentials, visible_user};
+use bb_files::FileContext;
 use bb_partition::Partition;
 use bb_partition::region::Region;
 use bb_partition::region::mutation::RegionId;
@@ -22,9 +23,10 @@ use bb_transport::{Address, Incoming, Outgoing, Peer, Response};
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 
-use super::census::{Cursor, age_class};
+use super::census::{Census, Cursor, age_class};
 use super::pressure::{WHOLE, share};
-use crate::ResidencyService;
+use super::schedule::Schedule;
+use crate::Partitions;
 
 /// The pause between the coordinator's rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(2);
@@ -32,8 +34,12 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The regions that one order processes at a time. The engine's own work needs room too.
 const REGIONS_IN_FLIGHT: usize = 16;
 
-#[derive(Default)]
-pub(super) struct Enforcement {
+/// The coordinator's rounds, and the orders that a shard runs.
+pub(crate) struct Quotas {
+    ctx: FileContext,
+    partitions: Rc<dyn Partitions>,
+    schedule: Rc<Schedule>,
+    census: Rc<Census>,
     is_in_round: Cell<bool>,
     next_round: Cell<Instant>,
     /// For each group with an order: the first count that shows its result, or `u64::MAX` while the
@@ -57,16 +63,32 @@ fn order_for(usage: &GroupUsage, limit_bytes: u64) -> Option<QuotaOrder> {
     order
 }
 
-impl ResidencyService {
+impl Quotas {
+    pub(crate) fn new(
+        ctx: FileContext,
+        partitions: Rc<dyn Partitions>,
+        schedule: Rc<Schedule>,
+    ) -> Rc<Self> {
+        Rc::new(Self {
+            census: Census::new(ctx.clone(), partitions.clone()),
+            ctx,
+            partitions,
+            schedule,
+            is_in_round: Cell::default(),
+            next_round: Cell::default(),
+            shown_by: RefCell::default(),
+        })
+    }
+
     /// Starts a round if this shard is the coordinator and one is due.
-    pub(super) fn check_quotas(self: &Rc<Self>) {
-        let (state, shared) = (&self.engine.quotas, &self.ctx.shared);
+    pub(super) fn check(self: &Rc<Self>) {
+        let shared = &self.ctx.shared;
         let map = shared.map();
         if map.quotas.is_empty()
             || !shared.shard.is_first()
             || map.data_nodes().next().is_none_or(|first| first.node_id() != shared.node)
-            || self.ctx.rt.now() < state.next_round.get()
-            || state.is_in_round.replace(true)
+            || self.ctx.rt.now() < self.next_round.get()
+            || self.is_in_round.replace(true)
         {
             return;
         }
@@ -81,8 +103,9 @@ impl ResidencyService {
                 tracing::debug!(?orders, "groups are above their quotas");
                 this.call_all_nodes(orders).await;
             }
-            this.engine.quotas.next_round.set(this.ctx.rt.now() + ROUND_INTERVAL);
-            this.engine.quotas.is_in_round.set(false);
+            this.next_round.set(this.ctx.rt.now() + ROUND_INTERVAL);
+            let was_in_round = this.is_in_round.replace(false);
+            assert!(was_in_round, "one round runs at a time");
         });
     }
 
@@ -101,10 +124,7 @@ impl ResidencyService {
         GroupUsageReply::sum(replies.filter_map(|reply| decode(&reply.body).ok()).collect())
     }
 
-    pub(crate) async fn serve_group_usage(
-        self: &Rc<Self>,
-        request: &Incoming,
-    ) -> Result<Response, Failure> {
+    pub(crate) async fn serve(self: &Rc<Self>, request: &Incoming) -> Result<Response, Failure> {
         let GroupUsageRequest { orders } = decode(&request.body)?;
         if !orders.is_empty() {
             check_server(&request.peer)?;
@@ -112,9 +132,9 @@ impl ResidencyService {
             return Ok(Response::default());
         }
         let visible = self.visible_groups(&request.peer).await?;
-        let usage = self.group_usage().await;
-        let mut shown_by = self.engine.quotas.shown_by.borrow_mut();
-        shown_by.retain(|_, count| *count > self.engine.census.ended());
+        let usage = self.census.group_usage().await;
+        let mut shown_by = self.shown_by.borrow_mut();
+        shown_by.retain(|_, count| *count > self.census.ended());
         let evicting =
             |gid: &u32| GroupUsage { gid: *gid, is_evicting: true, ..Default::default() };
         let groups = shown_by.keys().map(evicting).collect();
@@ -140,7 +160,7 @@ impl ResidencyService {
     }
 
     fn start_orders(self: &Rc<Self>, orders: Vec<QuotaOrder>) {
-        let mut shown_by = self.engine.quotas.shown_by.borrow_mut();
+        let mut shown_by = self.shown_by.borrow_mut();
         let is_new = |order: &QuotaOrder| !shown_by.contains_key(&order.gid);
         let orders: BTreeMap<u32, QuotaOrder> =
             orders.into_iter().filter(is_new).map(|order| (order.gid, order)).collect();
@@ -148,17 +168,13 @@ impl ResidencyService {
         let this = self.clone();
         self.ctx.rt.spawn(async move {
             this.run_orders(&orders).await;
-            let next_count = this.engine.census.begun() + 1;
-            this.engine
-                .quotas
-                .shown_by
-                .borrow_mut()
-                .extend(orders.keys().map(|gid| (*gid, next_count)));
+            let next_count = this.census.begun() + 1;
+            this.shown_by.borrow_mut().extend(orders.keys().map(|gid| (*gid, next_count)));
         });
     }
 
-    async fn run_orders(self: &Rc<Self>, orders: &BTreeMap<u32, QuotaOrder>) {
-        let (census, rt) = (&self.engine.census, &self.ctx.rt);
+    async fn run_orders(&self, orders: &BTreeMap<u32, QuotaOrder>) {
+        let (census, rt) = (&self.census, &self.ctx.rt);
         let tick = census.tick();
         // A shard may have a single region of a class, so the share is a probability.
         let is_chosen = |(id, holding): &(RegionId, Holding)| {
@@ -186,7 +202,7 @@ impl ResidencyService {
     }
 
     /// Syncs a region and then purges it. A purge drops only clean data, so a failed sync loses none.
-    async fn evict_region(self: &Rc<Self>, partition: &Rc<Partition>, id: RegionId) {
+    async fn evict_region(&self, partition: &Rc<Partition>, id: RegionId) {
         for work in Work::ALL {
             let is_due =
                 |region: &Region| region.is_eligible(work) && region.volume(work).bytes > 0;
