@@ -5,7 +5,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_context::authorize::{check_operation, check_sync, operation_owner};
-use bb_files::FileContext;
 use bb_files::viewer::Viewer;
 use bb_partition::Partition;
 use bb_partition::file::quarantine;
@@ -128,7 +127,7 @@ impl ResidencyService {
             check_sync(&self.ctx.shared)?;
         }
         let owner = operation_owner(&self.ctx.shared, message.uid, &request.peer)?;
-        if self.file_ctx.partition_of(capability.fid, RegionIndex(0)) != partition.id() {
+        if self.ctx.partition_of(capability.fid, RegionIndex(0)) != partition.id() {
             return Err(invalid("the file belongs to another partition"));
         }
         let requester = self.limits.requester(request, &message).await;
@@ -243,9 +242,8 @@ impl ResidencyService {
         if path.is_empty() || path == first_path {
             return path;
         }
-        let ctx = FileContext::from(&self.ctx);
         let check = async {
-            match Viewer::of(&ctx, peer).await? {
+            match Viewer::of(&self.ctx, peer).await? {
                 Some(mut viewer) => viewer.may_see(&path).await,
                 None => Ok(true),
             }

@@ -6,30 +6,28 @@
 //! touches the region's data. See invariant 9 (sync against writes). Both halves run as their own
 //! tasks, so a lost connection stops neither.
 //!
-//! | module | purpose |
-//! |---|---|
-//! | `file_jobs`, `file_run` | file-level jobs and their execution |
-//! | `file_requests` | the requests that start, query, cancel and list them |
-//! | `queue` | their order, their entries in the log, and their results |
-//! | `discard`, `marks` | the file-level and region-level halves of discarding dirty data |
-//! | `auto` | the engine: automatic sync, purge and prestage, and quotas |
-//! | `flush` | the sync of all files |
-//! | `limits` | QoS rules and fair shares |
-//! | `rights` | the rights that each operation requires |
-//! | `external_change` | out-of-band changes found at the start of an operation |
-//! | `region_request` | validation and deduplication of region requests |
-//! | `region` | the region-level half, and purge |
-//! | `sync`, `batch` | the rounds of a sync, and planning of their I/O |
-//! | `small_sync` | the fast path that runs both halves of a small file's sync together |
-//! | `unfinished` | the mtime of a partly synced file |
-//! | `lost` | counting and discarding lost data |
-//! | `prestage` | prestage of a region |
-//! | `pack` | packing inline groups into full parity groups |
-//! | `group`, `group_io` | reading and writing parity groups |
-//! | `intent_recovery` | intents left by previous primaries |
-//! | `blocked` | files that wait for such intents |
-//! | `read_through` | reads of unbuffered data from the BFS |
-//! | `partitions`, `error` | access to this node's partitions; error conversion |
+//! [`ResidencyService`] builds the parts below, routes requests, submits file-level jobs, and
+//! drives the engine. No part refers back to it, so the fields of a part show what it may touch.
+//!
+//! | module | part | purpose |
+//! |---|---|---|
+//! | `file_requests`, `flush` | | the requests for file-level jobs; the sync of all files |
+//! | `rights` | | the rights that each operation requires |
+//! | `file_jobs`, `queue` | `OperationQueue` | the jobs, their order, their entries in the log, and their results |
+//! | `file_run` | `FileRunner` | the file-level half: sync sessions, discards and out-of-band changes |
+//! | `size_limit`, `unfinished` | | the size and the mtime of a partly synced file |
+//! | `publishing` | `Publishing` | syncs of files in write-back trees |
+//! | `region`, `region_request` | `RegionRunner` | the region-level half, and the deduplication of its requests |
+//! | `batch`, `lost` | | planning the I/O of a sync; counting and discarding lost data |
+//! | `marks` | `Marks` | the region-level half of a discard |
+//! | `pack` | `Packer` | packing inline groups, and compacting mostly overwritten ones |
+//! | `group`, `group_io` | `Groups` | reading and writing parity groups |
+//! | `read_through` | `BackingReader` | reads of unbuffered data from the BFS |
+//! | `limits` | `Limits` | QoS rules and fair shares |
+//! | `intent_recovery` | `IntentRecovery` | intents left by previous primaries |
+//! | `blocked` | `BlockedFiles` | files that wait for such intents |
+//! | `auto` | see there | the engine: automatic sync, purge and prestage, and quotas |
+//! | `partitions`, `error` | | access to this node's partitions; error conversion |
 //!
 //! Large futures that other crates await are boxed in non-generic `#[inline(never)]` functions. An
 //! `async fn` would be compiled, with all that it awaits, in each crate that polls it.
@@ -72,6 +70,20 @@ use bb_runtime::boxed;
 use bb_transport::{Incoming, Response};
 use futures_util::future::LocalBoxFuture;
 
+use self::auto::{Aging, ClusterPressure, PinnedCount, Promotions, Quotas, Reports, Schedule};
+use self::blocked::BlockedFiles;
+use self::file_run::FileRunner;
+use self::flush::Flushes;
+use self::group::Groups;
+use self::intent_recovery::IntentRecovery;
+use self::limits::Limits;
+use self::marks::Marks;
+use self::pack::Packer;
+use self::publishing::Publishing;
+use self::queue::OperationQueue;
+use self::read_through::BackingReader;
+use self::region::RegionRunner;
+
 pub use self::auto::{NodeSpace, ShardUsage};
 pub use self::file_requests::PAGE_OPERATIONS;
 pub use self::flush::FAILURES_LISTED;
@@ -90,72 +102,70 @@ const DELETED_SCAN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The residency operations of a node.
 pub struct ResidencyService {
-    ctx: Context,
-    file_ctx: FileContext,
+    ctx: FileContext,
     partitions: Rc<dyn Partitions>,
     files: Rc<FileService>,
-    groups: Rc<group::Groups>,
-    reader: read_through::BackingReader,
-    limits: Rc<limits::Limits>,
-    regions: Rc<region::RegionRunner>,
-    queue: Rc<queue::OperationQueue>,
-    runner: Rc<file_run::FileRunner>,
-    marks: Rc<marks::Marks>,
-    packer: pack::Packer,
-    blocked: Rc<blocked::BlockedFiles>,
+    queue: Rc<OperationQueue>,
+    runner: Rc<FileRunner>,
+    flushes: Rc<Flushes>,
+    publishing: Rc<Publishing>,
+    regions: Rc<RegionRunner>,
+    marks: Rc<Marks>,
+    packer: Packer,
+    groups: Rc<Groups>,
+    reader: BackingReader,
+    limits: Rc<Limits>,
+    recovery: Rc<IntentRecovery>,
+    blocked: Rc<BlockedFiles>,
+    pressure: Rc<ClusterPressure>,
+    schedule: Rc<Schedule>,
+    reports: Rc<Reports>,
+    aging: Rc<Aging>,
+    quotas: Rc<Quotas>,
+    pinned: Rc<PinnedCount>,
     has_full_device: Cell<bool>,
-    flushes: Rc<flush::Flushes>,
-    publishing: Rc<publishing::Publishing>,
-    recovery: Rc<intent_recovery::IntentRecovery>,
-    pinned: Rc<auto::PinnedCount>,
-    reports: Rc<auto::Reports>,
-    schedule: Rc<auto::Schedule>,
-    pressure: Rc<auto::ClusterPressure>,
-    quotas: Rc<auto::Quotas>,
-    aging: Rc<auto::Aging>,
     started: Cell<bool>,
 }
 
 impl ResidencyService {
     /// Creates the service with no jobs.
-    pub fn new(ctx: Context, partitions: Rc<dyn Partitions>, files: Rc<FileService>) -> Rc<Self> {
-        let budget = (ctx.pool.stats().total_bytes / POOL_DIVISOR).max(BUDGET_BYTES_MIN);
-        let file_ctx = FileContext::from(&ctx);
-        let recovery = intent_recovery::IntentRecovery::new(file_ctx.clone(), partitions.clone());
-        let pressure = Rc::<auto::ClusterPressure>::default();
-        let flushes = Rc::<flush::Flushes>::default();
-        let limits =
-            limits::Limits::new(file_ctx.clone(), pressure.clone(), flushes.clone(), budget);
-        let promotions = auto::Promotions::new(file_ctx.clone(), pressure.clone());
-        let reader = read_through::BackingReader::new(
-            &ctx,
+    pub fn new(node: Context, partitions: Rc<dyn Partitions>, files: Rc<FileService>) -> Rc<Self> {
+        let ctx = FileContext::from(&node);
+        let budget = (node.pool.stats().total_bytes / POOL_DIVISOR).max(BUDGET_BYTES_MIN);
+        let queue = OperationQueue::new(&node, files.clone());
+        let pressure = Rc::new(ClusterPressure::default());
+        let flushes = Rc::new(Flushes::default());
+        let publishing = Rc::new(Publishing::default());
+        let marks = Rc::new(Marks::default());
+        let blocked = BlockedFiles::new(ctx.clone());
+        let recovery = IntentRecovery::new(ctx.clone(), partitions.clone());
+        let limits = Limits::new(ctx.clone(), pressure.clone(), flushes.clone(), budget);
+        let promotions = Promotions::new(ctx.clone(), pressure.clone());
+        let reader = BackingReader::new(
+            &node,
             partitions.clone(),
             files.clone(),
             limits.clone(),
             promotions,
             budget,
         );
-        let groups = group::Groups::new(ctx.clone(), budget);
-        let marks = Rc::<marks::Marks>::default();
-        let packer = pack::Packer::new(
-            file_ctx.clone(),
+        let groups = Groups::new(node, budget);
+        let packer = Packer::new(
+            ctx.clone(),
             partitions.clone(),
             groups.clone(),
             marks.clone(),
             pressure.clone(),
         );
-        let regions = region::RegionRunner::new(
-            file_ctx.clone(),
+        let regions = RegionRunner::new(
+            ctx.clone(),
             groups.clone(),
             limits.clone(),
             recovery.clone(),
             marks.clone(),
         );
-        let publishing = Rc::<publishing::Publishing>::default();
-        let queue = queue::OperationQueue::new(&ctx, files.clone());
-        let blocked = blocked::BlockedFiles::new(file_ctx.clone());
-        let runner = file_run::FileRunner::new(
-            file_ctx.clone(),
+        let runner = FileRunner::new(
+            ctx.clone(),
             files.clone(),
             queue.clone(),
             limits.clone(),
@@ -164,36 +174,31 @@ impl ResidencyService {
             publishing.clone(),
             regions.clone(),
         );
-        let pinned = auto::PinnedCount::new(file_ctx.clone(), partitions.clone(), files.clone());
-        let reports = auto::Reports::new(file_ctx.clone());
-        let schedule = auto::Schedule::new(file_ctx.clone(), partitions.clone(), pressure.clone());
-        let quotas = auto::Quotas::new(file_ctx.clone(), partitions.clone(), schedule.clone());
-        let aging = auto::Aging::new(file_ctx.clone(), partitions.clone(), schedule.clone());
+        let schedule = Schedule::new(ctx.clone(), partitions.clone(), pressure.clone());
         Rc::new(Self {
+            reports: Reports::new(ctx.clone()),
+            aging: Aging::new(ctx.clone(), partitions.clone(), schedule.clone()),
+            quotas: Quotas::new(ctx.clone(), partitions.clone(), schedule.clone()),
+            pinned: PinnedCount::new(ctx.clone(), partitions.clone(), files.clone()),
+            has_full_device: Cell::new(false),
+            started: Cell::new(false),
+            ctx,
             partitions,
+            files,
             queue,
             runner,
-            files,
-            groups,
+            flushes,
             publishing,
-            reader,
-            limits,
             regions,
             marks,
             packer,
-            blocked,
-            has_full_device: Cell::new(false),
-            flushes,
+            groups,
+            reader,
+            limits,
             recovery,
-            pinned,
-            reports,
-            schedule,
+            blocked,
             pressure,
-            quotas,
-            aging,
-            started: Cell::new(false),
-            ctx,
-            file_ctx,
+            schedule,
         })
     }
 

@@ -4,19 +4,19 @@
 //! Each shard chooses among the regions that it serves, and asks their files' primaries to run the
 //! operations. The engine stores nothing, so a failover or restart needs no recovery.
 //!
-//! | module | purpose |
-//! |---|---|
-//! | `usage` | how full this node and the cluster are |
-//! | `needs` | where the cluster needs room |
-//! | `pressure` | how much work that calls for |
-//! | `targets` | which regions make room there |
-//! | `schedule` | the choice of regions; pins and pauses |
-//! | `serve` | the operations, on the file's primary |
-//! | `aging` | syncs because of age |
-//! | `staged` | sparing recently prestaged data |
-//! | `promote` | auto-prestage |
-//! | `pinned` | the count of pinned bytes |
-//! | `census`, `quota` | the bytes of each Unix group, and the enforcement of quotas |
+//! | module | part | purpose |
+//! |---|---|---|
+//! | `usage` | `Reports` | how full this node and the cluster are |
+//! | `needs` | | where the cluster needs room |
+//! | `pressure` | | how much work that calls for |
+//! | `targets` | | which regions make room there |
+//! | `schedule` | `Schedule` | the choice of regions; pins and pauses |
+//! | `serve` | | the requests for these operations, on the file's primary |
+//! | `aging` | `Aging` | syncs because of age |
+//! | `staged` | | sparing recently prestaged data |
+//! | `promote` | `Promotions` | auto-prestage |
+//! | `pinned` | `PinnedCount` | the count of pinned bytes |
+//! | `census`, `quota` | `Census`, `Quotas` | the bytes of each Unix group, and the enforcement of quotas |
 
 mod aging;
 mod census;
@@ -35,25 +35,24 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bb_partition::region::mutation::Range;
+use bb_partition::region::queues::Work;
 use bb_proto::Commit;
 use bb_proto::engine::EngineStatus;
+use bb_proto::meta::Residency;
 use bb_runtime::{Instant, boxed};
 use bb_transport::{Incoming, Role};
 use futures_util::future::LocalBoxFuture;
 
-use self::pressure::{Pressure, Thresholds};
-use self::usage::Report;
-pub use self::usage::{NodeSpace, ShardUsage};
-use bb_partition::region::mutation::Range;
-use bb_partition::region::queues::Work;
-use bb_proto::meta::Residency;
-
 pub(super) use self::aging::Aging;
 pub(super) use self::pinned::PinnedCount;
+use self::pressure::{Pressure, Thresholds};
 pub(super) use self::promote::Promotions;
 pub(super) use self::quota::Quotas;
 pub(super) use self::schedule::Schedule;
 pub(super) use self::usage::Reports;
+pub use self::usage::{NodeSpace, ShardUsage};
+use self::usage::{Report, measure};
 use super::ResidencyService;
 use super::file_jobs::{FileJob, Origin};
 
@@ -122,13 +121,7 @@ impl ResidencyService {
                     rt.sleep(IDLE_INTERVAL).await;
                     continue;
                 }
-                let own = usage::measure(
-                    &self.ctx.shared,
-                    &self.partitions.all(),
-                    &self.schedule,
-                    &space,
-                    thresholds,
-                );
+                let own = measure(&self.ctx, &*self.partitions, &self.schedule, &space, thresholds);
                 if own == reported && rt.now() < due {
                     continue;
                 }

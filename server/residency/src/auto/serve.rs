@@ -28,7 +28,7 @@ impl ResidencyService {
     ) -> Result<Response, Failure> {
         let message: AutoOperation = decode(&request.body)?;
         let fid = Fid::from(message.fid);
-        if self.file_ctx.partition_of(fid, RegionIndex(0)) != partition.id() {
+        if self.ctx.partition_of(fid, RegionIndex(0)) != partition.id() {
             return Err(Failure::new(Code::Invalid, "the file belongs to another partition"));
         }
         if partition.is_draining() {

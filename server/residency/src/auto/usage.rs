@@ -11,9 +11,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_cluster::ClusterMap;
-use bb_context::Shared;
 use bb_files::FileContext;
-use bb_partition::Partition;
 use bb_proto::engine::Usage;
 use bb_proto::meta::{decode, encode};
 use bb_proto::needs::{Levels, Need, NeedId, UsageDetail};
@@ -26,7 +24,7 @@ use super::BUSY_INTERVAL;
 use super::pressure::{TIGHT, Thresholds, WHOLE, share};
 use super::schedule::Schedule;
 use super::targets::Target;
-use crate::ResidencyService;
+use crate::{Partitions, ResidencyService};
 
 /// A report counts for this long. A node renews it every second.
 const REPORT_LIFETIME: Duration = Duration::from_secs(5);
@@ -162,13 +160,14 @@ fn merge_details(shards: &[&Report]) -> UsageDetail {
 
 /// This shard's usage. The cost does not depend on the number of regions.
 pub(super) fn measure(
-    shared: &Shared,
-    partitions: &[Rc<Partition>],
+    ctx: &FileContext,
+    partitions: &dyn Partitions,
     schedule: &Schedule,
     space: &NodeSpace,
     thresholds: Thresholds,
 ) -> ShardUsage {
-    let map = shared.map();
+    let map = ctx.shared.map();
+    let partitions = &partitions.all();
     let (devices, levels) = (space.devices.iter().map(|one| one.1), space.levels(thresholds));
     let mut usage = Usage {
         capacity_bytes: devices.clone().map(|(capacity, _)| capacity).sum(),
@@ -190,7 +189,7 @@ pub(super) fn measure(
     });
     let detail = UsageDetail { levels: Some(levels), needs: needs.collect(), has_needs: false };
     ShardUsage {
-        shard: shared.shard.index,
+        shard: ctx.shared.shard.index,
         report: Report { usage, detail },
         free_shares: devices.map(|(capacity, free)| share(free, capacity)).collect(),
     }
