@@ -1,10 +1,10 @@
-//! The requests of clients for file-level jobs: start, status, wait, cancel and list.
+//! The requests of clients for file-level jobs: start, status, wait, cancel and list. A new primary
+//! resumes the jobs that were requested before.
 
 use std::rc::Rc;
 use std::time::Duration;
 
 use bb_context::authorize::{check_operation, check_sync, operation_owner};
-use bb_files::FileContext;
 use bb_files::viewer::Viewer;
 use bb_partition::Partition;
 use bb_partition::file::quarantine;
@@ -43,6 +43,46 @@ fn lost(op: u64) -> Failure {
 }
 
 impl ResidencyService {
+    /// Resumes the sync sessions and the queued operations of one newly served partition. A file's
+    /// BFS stamp cannot be compared until its session ends. The jobs keep their ids, so that waiting
+    /// clients get the result.
+    pub fn resume(self: &Rc<Self>, partition: &Rc<Partition>) {
+        let mut jobs = Vec::new();
+        for (fid, record) in partition.state().files.iter() {
+            let rare = record.rare();
+            if rare.dropping {
+                continue;
+            }
+            if let Some(note) = rare.queue.iter().find(|queued| queued.is_failure_note()) {
+                self.queue.recover_failure(partition, fid, note);
+            }
+            let session = rare
+                .sync
+                .filter(|sync| sync.process != self.ctx.shared.process())
+                .map(|sync| sync.op);
+            if let Some(op) = session {
+                let mut job = FileJob::new(op, fid, partition.clone(), Kind::Sync, Range::ALL);
+                job.resumed = true;
+                if let Some(queued) = rare.queue.iter().find(|queued| queued.op == op) {
+                    job.owner = queued.owner;
+                    job.charge_to(queued.payer);
+                    job.is_queued.set(true);
+                }
+                jobs.push(job);
+            }
+            let waiting = rare
+                .queue
+                .iter()
+                .filter(|queued| Some(queued.op) != session && !queued.is_failure_note());
+            jobs.extend(waiting.map(|queued| FileJob::recovered(fid, partition.clone(), queued)));
+        }
+        for job in jobs {
+            if self.queue.get(job.op).is_none_or(|known| known.tenure != job.tenure) {
+                self.queue.submit(&self.runner, job);
+            }
+        }
+    }
+
     /// The reply to the request that started `job`. It follows the discard of dirty data, and the
     /// logging of a transfer.
     async fn acknowledge(&self, job: &FileJob, request: &Incoming) -> Result<Response, Failure> {
@@ -87,10 +127,10 @@ impl ResidencyService {
             check_sync(&self.ctx.shared)?;
         }
         let owner = operation_owner(&self.ctx.shared, message.uid, &request.peer)?;
-        if self.file_ctx.partition_of(capability.fid, RegionIndex(0)) != partition.id() {
+        if self.ctx.partition_of(capability.fid, RegionIndex(0)) != partition.id() {
             return Err(invalid("the file belongs to another partition"));
         }
-        let requester = self.requester(request, &message).await;
+        let requester = self.limits.requester(request, &message).await;
         let client_op = (SessionId(message.session), ClientSequence(message.sequence));
         let client_op = (client_op.0 != SessionId(0)).then_some(client_op);
         if let Some(job) =
@@ -131,7 +171,7 @@ impl ResidencyService {
             // A new primary would not know the rights.
             _ => job.refresh &= check_pin(&job, &record).is_ok(),
         }
-        self.acknowledge(&self.queue.submit(self, job), request).await
+        self.acknowledge(&self.queue.submit(&self.runner, job), request).await
     }
 
     pub(super) async fn serve_operation_status(
@@ -202,9 +242,8 @@ impl ResidencyService {
         if path.is_empty() || path == first_path {
             return path;
         }
-        let ctx = FileContext::from(&self.ctx);
         let check = async {
-            match Viewer::of(&ctx, peer).await? {
+            match Viewer::of(&self.ctx, peer).await? {
                 Some(mut viewer) => viewer.may_see(&path).await,
                 None => Ok(true),
             }

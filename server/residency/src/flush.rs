@@ -44,6 +44,17 @@ impl Flushes {
         self.0.borrow().iter().any(|run| !run.progress.borrow().ended)
     }
 
+    fn add(&self, id: u64, caller: Option<u32>) -> Rc<FlushRun> {
+        assert!(self.find(id, caller).is_none(), "a repeated request joins its flush");
+        let run = Rc::new(FlushRun { id, caller, progress: RefCell::default() });
+        let mut runs = self.0.borrow_mut();
+        if runs.len() == FLUSHES_KEPT {
+            runs.pop_front();
+        }
+        runs.push_back(run.clone());
+        run
+    }
+
     fn find(&self, id: u64, caller: Option<u32>) -> Option<Rc<FlushRun>> {
         self.0.borrow().iter().find(|run| (run.id, run.caller) == (id, caller)).cloned()
     }
@@ -65,12 +76,7 @@ impl ResidencyService {
     }
 
     fn start_flush(self: &Rc<Self>, id: u64, caller: Option<u32>) -> Rc<FlushRun> {
-        let run = Rc::new(FlushRun { id, caller, progress: RefCell::default() });
-        let mut runs = self.flushes.0.borrow_mut();
-        if runs.len() == FLUSHES_KEPT {
-            runs.pop_front();
-        }
-        runs.push_back(run.clone());
+        let run = self.flushes.add(id, caller);
         let (this, running) = (self.clone(), run.clone());
         self.ctx.rt.spawn(async move { this.flush(&running.progress).await });
         run
@@ -91,11 +97,9 @@ impl ResidencyService {
         for job in blocked.filter_map(std::future::ready).collect::<Vec<_>>().await {
             self.count_flushed(&job, progress).await;
         }
-        if let Some(trees) = self.publishing.trees.get() {
-            for (_, partition) in &partitions {
-                trees.clone().publish_trees(partition.id(), progress).await;
-                progress.borrow_mut().failures.truncate(FAILURES_LISTED);
-            }
+        for (_, partition) in &partitions {
+            self.publishing.publish_trees(partition.id(), progress).await;
+            progress.borrow_mut().failures.truncate(FAILURES_LISTED);
         }
         let kept = partitions.iter().filter(|(tenure, partition)| partition.tenure() == *tenure);
         let mut progress = progress.borrow_mut();
@@ -121,8 +125,8 @@ impl ResidencyService {
         let op = self.queue.new_op();
         let mut job = FileJob::new(op, fid, partition.clone(), Kind::Sync, Range::ALL);
         job.origin = Origin::Flush;
-        let job = self.queue.submit(self, job);
-        if self.unless_blocked(&job, Box::pin(job.result())).await.is_none() {
+        let job = self.queue.submit(&self.runner, job);
+        if self.blocked.unless_blocked(&job, Box::pin(job.result())).await.is_none() {
             return Some(job);
         }
         self.count_flushed(&job, progress).await;
@@ -133,14 +137,14 @@ impl ResidencyService {
         let failure = job.result().await.err();
         if failure.as_ref().is_some_and(|failure| failure.kind() == Code::StaleFile) {
             let dropped = async {
-                while self.record(job).is_ok() {
+                while job.record().is_ok() {
                     job.partition.changed().notified().await;
                 }
             };
             let _ = self.ctx.rt.timeout(DROP_WAIT, dropped).await;
         }
         // The partition is reported as unfinished if it has moved. A deleted file needs no sync.
-        let failure = failure.filter(|_| self.record(job).is_ok());
+        let failure = failure.filter(|_| job.record().is_ok());
         let path = if failure.is_some() { self.path_of(job).await } else { Vec::new() };
         let mut progress = progress.borrow_mut();
         progress.bytes += job.bytes_done.get();

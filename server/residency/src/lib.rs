@@ -6,32 +6,28 @@
 //! touches the region's data. See invariant 9 (sync against writes). Both halves run as their own
 //! tasks, so a lost connection stops neither.
 //!
-//! | module | purpose |
-//! |---|---|
-//! | `file_jobs`, `file_run` | file-level jobs and their execution |
-//! | `file_requests` | the requests that start, query, cancel and list them |
-//! | `queue` | their order, their entries in the log, and their results |
-//! | `discard`, `marks` | the file-level and region-level halves of discarding dirty data |
-//! | `auto` | the engine: automatic sync, purge and prestage, and quotas |
-//! | `flush` | the sync of all files |
-//! | `limits` | QoS rules and fair shares |
-//! | `rights` | the rights that each operation requires |
-//! | `external_change` | out-of-band changes found at the start of an operation |
-//! | `region_request` | validation and deduplication of region requests |
-//! | `region` | the region-level half, and purge |
-//! | `sync`, `batch` | the rounds of a sync, and planning of their I/O |
-//! | `small_sync` | the fast path that runs both halves of a small file's sync together |
-//! | `unfinished` | the mtime of a partly synced file |
-//! | `lost` | counting and discarding lost data |
-//! | `prestage` | prestage of a region |
-//! | `pack` | packing inline groups into full parity groups |
-//! | `compact` | reclaiming mostly overwritten parity groups |
-//! | `group`, `group_io` | writing parity groups for prestage, packing and compaction |
-//! | `intent_recovery` | intents left by previous primaries |
-//! | `blocked` | files that wait for such intents |
-//! | `read_through` | reads of unbuffered data from the BFS |
-//! | `read_for_primary` | such reads by another server than the region's primary |
-//! | `partitions`, `error` | access to this node's partitions; error conversion |
+//! [`ResidencyService`] builds the parts below, routes requests, submits file-level jobs, and
+//! drives the engine. No part refers back to it, so the fields of a part show what it may touch.
+//!
+//! | module | part | purpose |
+//! |---|---|---|
+//! | `file_requests`, `flush` | | the requests for file-level jobs; the sync of all files |
+//! | `rights` | | the rights that each operation requires |
+//! | `file_jobs`, `queue` | `OperationQueue` | the jobs, their order, their entries in the log, and their results |
+//! | `file_run` | `FileRunner` | the file-level half: sync sessions, discards and out-of-band changes |
+//! | `size_limit`, `unfinished` | | the size and the mtime of a partly synced file |
+//! | `publishing` | `Publishing` | syncs of files in write-back trees |
+//! | `region`, `region_request` | `RegionRunner` | the region-level half, and the deduplication of its requests |
+//! | `batch`, `lost` | | planning the I/O of a sync; counting and discarding lost data |
+//! | `marks` | `Marks` | the region-level half of a discard |
+//! | `pack` | `Packer` | packing inline groups, and compacting mostly overwritten ones |
+//! | `group`, `group_io` | `Groups` | reading and writing parity groups |
+//! | `read_through` | `BackingReader` | reads of unbuffered data from the BFS |
+//! | `limits` | `Limits` | QoS rules and fair shares |
+//! | `intent_recovery` | `IntentRecovery` | intents left by previous primaries |
+//! | `blocked` | `BlockedFiles` | files that wait for such intents |
+//! | `auto` | see there | the engine: automatic sync, purge and prestage, and quotas |
+//! | `partitions`, `error` | | access to this node's partitions; error conversion |
 //!
 //! Large futures that other crates await are boxed in non-generic `#[inline(never)]` functions. An
 //! `async fn` would be compiled, with all that it awaits, in each crate that polls it.
@@ -39,10 +35,7 @@
 mod auto;
 mod batch;
 mod blocked;
-mod compact;
-mod discard;
 mod error;
-mod external_change;
 mod file_jobs;
 mod file_requests;
 mod file_run;
@@ -55,39 +48,41 @@ mod lost;
 mod marks;
 mod pack;
 mod partitions;
-mod prestage;
 pub mod publishing;
 mod queue;
-mod read_for_primary;
 mod read_through;
 mod region;
 mod region_request;
 mod rights;
 mod size_limit;
-mod small_sync;
-mod sync;
 #[cfg(test)]
 mod tests;
 mod unfinished;
 
-use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_bfs::process_id::ProcessId;
 use bb_context::Context;
 use bb_files::{FileContext, FileService};
-use bb_partition::region::mutation::{RegionMutation, RegionOutcome};
-use bb_partition::{Mutation, Partition};
-use bb_pgio::View;
-use bb_proto::{Code, Failure, Kind, ServiceClass};
-use bb_runtime::sync::Semaphore;
-use bb_runtime::{Backoff, boxed};
+use bb_proto::{Failure, Kind};
+use bb_runtime::boxed;
 use bb_transport::{Incoming, Response};
 use futures_util::future::LocalBoxFuture;
 
-use self::group_io::{GroupIo, SliceIo};
+use self::auto::{Aging, ClusterPressure, PinnedCount, Promotions, Quotas, Reports, Schedule};
+use self::blocked::BlockedFiles;
+use self::file_run::FileRunner;
+use self::flush::Flushes;
+use self::group::Groups;
+use self::intent_recovery::IntentRecovery;
+use self::limits::Limits;
+use self::marks::Marks;
+use self::pack::Packer;
+use self::publishing::Publishing;
+use self::queue::OperationQueue;
+use self::read_through::BackingReader;
+use self::region::RegionRunner;
 
 pub use self::auto::{NodeSpace, ShardUsage};
 pub use self::file_requests::PAGE_OPERATIONS;
@@ -107,62 +102,109 @@ const DELETED_SCAN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The residency operations of a node.
 pub struct ResidencyService {
-    ctx: Context,
-    file_ctx: FileContext,
+    ctx: FileContext,
     partitions: Rc<dyn Partitions>,
     files: Rc<FileService>,
-    io: GroupIo,
-    slice_io: SliceIo,
-    /// Buffer budget of sync, prestage and packing, in bytes.
-    budget: Semaphore,
-    /// Buffer budget of read-through, in bytes.
-    read_through_budget: Semaphore,
-    limits: limits::Limits,
-    jobs: region_request::RegionJobs,
-    queue: Rc<queue::OperationQueue>,
-    marks: marks::Marks,
-    blocked: blocked::BlockedFiles,
-    engine: auto::Engine,
-    flushes: flush::Flushes,
-    publishing: publishing::Publishing,
-    /// Sequence number of the last parity group that this process wrote.
-    pg_sequence: Cell<u32>,
-    /// Processes known to be fenced.
-    fenced: RefCell<BTreeSet<ProcessId>>,
+    queue: Rc<OperationQueue>,
+    runner: Rc<FileRunner>,
+    flushes: Rc<Flushes>,
+    publishing: Rc<Publishing>,
+    regions: Rc<RegionRunner>,
+    marks: Rc<Marks>,
+    packer: Packer,
+    groups: Rc<Groups>,
+    reader: BackingReader,
+    limits: Rc<Limits>,
+    recovery: Rc<IntentRecovery>,
+    blocked: Rc<BlockedFiles>,
+    pressure: Rc<ClusterPressure>,
+    schedule: Rc<Schedule>,
+    reports: Rc<Reports>,
+    aging: Rc<Aging>,
+    quotas: Rc<Quotas>,
+    pinned: Rc<PinnedCount>,
+    has_full_device: Cell<bool>,
     started: Cell<bool>,
 }
 
 impl ResidencyService {
     /// Creates the service with no jobs.
-    pub fn new(ctx: Context, partitions: Rc<dyn Partitions>, files: Rc<FileService>) -> Rc<Self> {
-        let view: Rc<dyn View> = ctx.shared.clone();
-        let budget = (ctx.pool.stats().total_bytes / POOL_DIVISOR).max(BUDGET_BYTES_MIN);
+    pub fn new(node: Context, partitions: Rc<dyn Partitions>, files: Rc<FileService>) -> Rc<Self> {
+        let ctx = FileContext::from(&node);
+        let budget = (node.pool.stats().total_bytes / POOL_DIVISOR).max(BUDGET_BYTES_MIN);
+        let queue = OperationQueue::new(&node, files.clone());
+        let pressure = Rc::new(ClusterPressure::default());
+        let flushes = Rc::new(Flushes::default());
+        let publishing = Rc::new(Publishing::default());
+        let marks = Rc::new(Marks::default());
+        let blocked = BlockedFiles::new(ctx.clone());
+        let recovery = IntentRecovery::new(ctx.clone(), partitions.clone());
+        let limits = Limits::new(ctx.clone(), pressure.clone(), flushes.clone(), budget);
+        let promotions = Promotions::new(ctx.clone(), pressure.clone());
+        let reader = BackingReader::new(
+            &node,
+            partitions.clone(),
+            files.clone(),
+            limits.clone(),
+            promotions,
+            budget,
+        );
+        let groups = Groups::new(node, budget);
+        let packer = Packer::new(
+            ctx.clone(),
+            partitions.clone(),
+            groups.clone(),
+            marks.clone(),
+            pressure.clone(),
+        );
+        let regions = RegionRunner::new(
+            ctx.clone(),
+            groups.clone(),
+            limits.clone(),
+            recovery.clone(),
+            marks.clone(),
+        );
+        let runner = FileRunner::new(
+            ctx.clone(),
+            files.clone(),
+            queue.clone(),
+            limits.clone(),
+            recovery.clone(),
+            blocked.clone(),
+            publishing.clone(),
+            regions.clone(),
+        );
+        let schedule = Schedule::new(ctx.clone(), partitions.clone(), pressure.clone());
         Rc::new(Self {
-            file_ctx: FileContext::from(&ctx),
-            partitions,
-            queue: queue::OperationQueue::new(&ctx, files.clone()),
-            files,
-            io: GroupIo::new(&ctx, &view),
-            slice_io: SliceIo::default(),
-            publishing: publishing::Publishing::default(),
-            budget: Semaphore::new(budget),
-            read_through_budget: Semaphore::new(budget),
-            limits: limits::Limits::new(&ctx, budget),
-            jobs: region_request::RegionJobs::default(),
-            marks: marks::Marks::default(),
-            blocked: blocked::BlockedFiles::default(),
-            engine: auto::Engine::default(),
-            flushes: flush::Flushes::default(),
-            pg_sequence: Cell::new(0),
-            fenced: RefCell::default(),
+            reports: Reports::new(ctx.clone()),
+            aging: Aging::new(ctx.clone(), partitions.clone(), schedule.clone()),
+            quotas: Quotas::new(ctx.clone(), partitions.clone(), schedule.clone()),
+            pinned: PinnedCount::new(ctx.clone(), partitions.clone(), files.clone()),
+            has_full_device: Cell::new(false),
             started: Cell::new(false),
             ctx,
+            partitions,
+            files,
+            queue,
+            runner,
+            flushes,
+            publishing,
+            regions,
+            marks,
+            packer,
+            groups,
+            reader,
+            limits,
+            recovery,
+            blocked,
+            pressure,
+            schedule,
         })
     }
 
     /// Blocks that this process reconstructed because it could not read them.
     pub fn reconstructed_blocks(&self) -> u64 {
-        self.io.reclaim.stats().reconstructed
+        self.groups.io().reclaim.stats().reconstructed
     }
 
     /// Starts the background tasks. Call it once, before serving requests.
@@ -170,20 +212,20 @@ impl ResidencyService {
         if self.started.replace(true) {
             return;
         }
-        self.resume_sessions();
+        self.partitions.all().iter().for_each(|partition| self.resume(partition));
         let this = self.clone();
         self.ctx.rt.spawn(async move {
             loop {
-                this.recover_intents().await;
+                this.recovery.recover_intents().await;
                 this.marks.expire(this.ctx.rt.now());
                 this.blocked.expire(this.ctx.rt.now());
                 this.ctx.rt.sleep(INTENT_SCAN_INTERVAL).await;
             }
         });
         let this = self.clone();
-        self.ctx.rt.spawn(async move { this.pack_loop().await });
+        self.ctx.rt.spawn(async move { this.packer.pack_loop().await });
         let this = self.clone();
-        self.ctx.rt.spawn(async move { this.compact_loop().await });
+        self.ctx.rt.spawn(async move { this.packer.compact_loop().await });
         let (rt, bfs) = (self.ctx.rt.clone(), self.ctx.bfs.clone());
         self.ctx.rt.spawn(async move {
             loop {
@@ -212,56 +254,18 @@ impl ResidencyService {
                     partition()?;
                     self.serve_operation_status(&request).await
                 }
-                Kind::ReadThrough => self.serve_read_through(&partition()?, &request).await,
-                Kind::RegionOperation => self.serve_region(partition()?, &request).await,
+                Kind::ReadThrough => self.reader.serve(&partition()?, &request).await,
+                Kind::RegionOperation => self.regions.serve(partition()?, &request).await,
                 Kind::AutoOperation => self.serve_automatic(partition()?, &request).await,
-                Kind::UsageReport => self.serve_usage_report(&request),
+                Kind::UsageReport => self.reports.serve(&request),
                 Kind::PinnedSpace => {
-                    Ok(Response::body(bb_proto::meta::encode(&self.pinned_space())))
+                    Ok(Response::body(bb_proto::meta::encode(&self.pinned.space())))
                 }
-                Kind::GroupUsage => self.serve_group_usage(&request).await,
+                Kind::GroupUsage => self.quotas.serve(&request).await,
                 Kind::OperationList => self.serve_operation_list(&request).await,
                 Kind::Flush => self.serve_flush(&request).await,
                 kind => Err(Failure::unhandled(kind)),
             }
         })
-    }
-
-    /// This incarnation of this node.
-    fn process(&self) -> ProcessId {
-        self.ctx.shared.process()
-    }
-
-    /// Logs and applies a region mutation. These mutations free space or lead to that, so they use
-    /// the log's reclaim reserve.
-    async fn change(
-        &self,
-        partition: &Rc<Partition>,
-        mutation: RegionMutation,
-    ) -> Result<RegionOutcome, Failure> {
-        partition.submit(ServiceClass::Reclaim, Mutation::Region(mutation)).await?.region()
-    }
-
-    /// Like `change`, but retries while the log is full. For mutations that must not be left
-    /// undone.
-    async fn change_with_retry(
-        &self,
-        partition: &Rc<Partition>,
-        mutation: RegionMutation,
-    ) -> Result<RegionOutcome, Failure> {
-        let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
-        for _ in 0..60 {
-            match self.change(partition, mutation.clone()).await {
-                Err(failure) if failure.kind() == Code::Busy => {
-                    tracing::debug!(
-                        %failure,
-                        "cannot log the end of a residency operation; will retry"
-                    );
-                }
-                result => return result,
-            }
-            self.ctx.rt.sleep(backoff.pause()).await;
-        }
-        self.change(partition, mutation).await
     }
 }

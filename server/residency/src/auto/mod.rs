@@ -4,19 +4,19 @@
 //! Each shard chooses among the regions that it serves, and asks their files' primaries to run the
 //! operations. The engine stores nothing, so a failover or restart needs no recovery.
 //!
-//! | module | purpose |
-//! |---|---|
-//! | `usage` | how full this node and the cluster are |
-//! | `needs` | where the cluster needs room |
-//! | `pressure` | how much work that calls for |
-//! | `targets` | which regions make room there |
-//! | `schedule` | the choice of regions; pins and pauses |
-//! | `serve` | the operations, on the file's primary |
-//! | `aging` | syncs because of age, and of overwritten files |
-//! | `staged` | sparing recently prestaged data |
-//! | `promote` | auto-prestage |
-//! | `pinned` | the count of pinned bytes |
-//! | `census`, `quota` | the bytes of each Unix group, and the enforcement of quotas |
+//! | module | part | purpose |
+//! |---|---|---|
+//! | `usage` | `Reports` | how full this node and the cluster are |
+//! | `needs` | | where the cluster needs room |
+//! | `pressure` | | how much work that calls for |
+//! | `targets` | | which regions make room there |
+//! | `schedule` | `Schedule` | the choice of regions; pins and pauses |
+//! | `serve` | | the requests for these operations, on the file's primary |
+//! | `aging` | `Aging` | syncs because of age |
+//! | `staged` | | sparing recently prestaged data |
+//! | `promote` | `Promotions` | auto-prestage |
+//! | `pinned` | `PinnedCount` | the count of pinned bytes |
+//! | `census`, `quota` | `Census`, `Quotas` | the bytes of each Unix group, and the enforcement of quotas |
 
 mod aging;
 mod census;
@@ -35,19 +35,26 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bb_partition::region::mutation::Range;
+use bb_partition::region::queues::Work;
 use bb_proto::Commit;
 use bb_proto::engine::EngineStatus;
-use bb_proto::needs::Need;
+use bb_proto::meta::Residency;
 use bb_runtime::{Instant, boxed};
 use bb_transport::{Incoming, Role};
 use futures_util::future::LocalBoxFuture;
 
-use self::pressure::{Portion, Pressure, Thresholds};
-use self::usage::Report;
+pub(super) use self::aging::Aging;
+pub(super) use self::pinned::PinnedCount;
+use self::pressure::{Pressure, Thresholds};
+pub(super) use self::promote::Promotions;
+pub(super) use self::quota::Quotas;
+pub(super) use self::schedule::Schedule;
+pub(super) use self::usage::Reports;
 pub use self::usage::{NodeSpace, ShardUsage};
-use bb_partition::region::queues::Work;
-
+use self::usage::{Report, measure};
 use super::ResidencyService;
+use super::file_jobs::{FileJob, Origin};
 
 /// Interval between reports while a node's usage changes or work is due.
 const BUSY_INTERVAL: Duration = Duration::from_millis(50);
@@ -57,30 +64,18 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Reports a shard's usage, and returns the cluster's if it is known.
 type SendReport = Box<dyn Fn(ShardUsage) -> LocalBoxFuture<'static, Option<Report>>>;
 
-/// The state of a node's engine.
+/// The pressure of the whole cluster, which is at least that of any target. The schedule sets it.
 #[derive(Default)]
-pub(super) struct Engine {
-    /// The pressure of the whole cluster, which is at least that of any target.
-    pressure: Cell<Pressure>,
-    schedule: schedule::Schedule,
-    targets: targets::Targets,
-    reports: usage::Reports,
-    promotions: promote::Promotions,
-    pinned: pinned::PinnedCount,
-    census: census::Census,
-    aging: aging::Aging,
-    has_full_device: Cell<bool>,
-    quotas: quota::Enforcement,
-}
+pub(super) struct ClusterPressure(Cell<Pressure>);
 
-impl Engine {
+impl ClusterPressure {
     /// Whether writers are about to wait for space.
     pub(super) const fn is_tight(&self) -> bool {
-        self.pressure.get().is_tight
+        self.0.get().is_tight
     }
 
     pub(super) const fn wants_compaction(&self) -> bool {
-        self.pressure.get().compact
+        self.0.get().compact
     }
 }
 
@@ -107,84 +102,71 @@ impl ResidencyService {
         report: SendReport,
     ) -> LocalBoxFuture<'static, ()> {
         boxed(|| async move {
-            let (rt, engine) = (&self.ctx.rt, &self.engine);
+            let rt = &self.ctx.rt;
             let (mut reported, mut due) = (ShardUsage::default(), Instant::default());
             loop {
                 rt.sleep(BUSY_INTERVAL).await;
                 let Some(space) = space() else { return };
-                self.expire_holds();
-                self.check_quotas();
-                self.check_ages();
-                engine
-                    .has_full_device
+                self.schedule.expire_holds();
+                self.quotas.check();
+                self.sync_overwritten();
+                self.aging.check();
+                self.has_full_device
                     .set(space.devices.iter().any(|(_, (capacity, free))| *free < capacity / 8));
                 let thresholds = Thresholds::of(&self.ctx.shared.map().policy());
-                let is_full = engine.has_full_device.get() || space.is_metadata_tight();
+                let is_full = self.has_full_device.get() || space.is_metadata_tight();
                 self.files.set_space_needed(is_full && !thresholds.purges());
                 if thresholds.are_off() {
-                    self.follow(None, thresholds);
+                    self.schedule.follow(None, thresholds);
                     rt.sleep(IDLE_INTERVAL).await;
                     continue;
                 }
-                let own = self.measure(&space, thresholds);
+                let own = measure(&self.ctx, &*self.partitions, &self.schedule, &space, thresholds);
                 if own == reported && rt.now() < due {
                     continue;
                 }
                 let cluster = report(own.clone()).await;
                 let is_idle = cluster.as_ref().is_some_and(|cluster| cluster.usage.in_flight == 0);
-                self.follow(cluster, thresholds);
-                let is_settled =
-                    is_idle && engine.targets.all().iter().all(|t| t.spared.is_empty());
+                self.schedule.follow(cluster, thresholds);
+                let is_settled = is_idle
+                    && self.schedule.targets().iter().all(|target| target.spared.is_empty());
                 (reported, due) =
                     (own, rt.now() + if is_settled { IDLE_INTERVAL } else { BUSY_INTERVAL });
             }
         })
     }
 
-    /// Whether a device of this node has less than an eighth of its space left.
-    pub const fn has_full_device(&self) -> bool {
-        self.engine.has_full_device.get()
-    }
-
-    /// Sets the quotas from the coordinator's reply, and starts their work.
-    fn follow(self: &Rc<Self>, cluster: Option<Report>, thresholds: Thresholds) {
-        let (engine, now, tick) = (&self.engine, self.ctx.rt.now(), self.ctx.shared.tick());
-        let whole = cluster.as_ref().map(|all| engine.pressure.get().next(&all.usage, thresholds));
-        engine.pressure.set(whole.unwrap_or_default());
-        let needs = match cluster {
-            Some(Report { detail, .. }) if detail.has_needs => detail.needs,
-            Some(Report { usage, .. }) => vec![Need { usage, ..Need::default() }],
-            None => Vec::new(),
-        };
-        engine.targets.update(&needs, now);
-        let (map, partitions) = (self.ctx.shared.map(), self.partitions.all());
-        for (target, need) in engine.targets.all().iter().zip(&needs) {
-            let pressure = target.pressure.get().next(&need.usage, thresholds.for_need(&need.id));
-            target.pressure.set(pressure);
-            let own = target.candidates(&map, &partitions);
-            target.spared.review(
-                pressure.is_short,
-                pressure.purge != Portion::default(),
-                now,
-                tick,
-            );
-            let (sync, purge) = (pressure.sync.of(own.unsynced), pressure.purge.of(own.purgeable));
-            for (at, wanted) in [(Work::Sync as usize, sync), (Work::Purge as usize, purge)] {
-                target.quota[at].set(wanted.minus(target.in_flight[at].get()));
+    /// Syncs the files that have overwritten a saved version.
+    fn sync_overwritten(&self) {
+        for (partition, fid) in self.files.take_overwritten() {
+            if self.aging.sync_age().is_some() {
+                let mut job =
+                    FileJob::new(self.queue.new_op(), fid, partition, Residency::Sync, Range::ALL);
+                job.origin = Origin::Engine;
+                self.queue.submit(&self.runner, job);
             }
         }
-        Work::ALL.into_iter().for_each(|work| self.start_work(work));
+    }
+
+    /// The age of this shard's oldest unsynced data, as of the last scan.
+    pub fn unsynced_seconds(&self) -> Option<u64> {
+        Some(self.ctx.shared.tick().0.saturating_sub(self.aging.oldest()?.0))
+    }
+
+    /// Whether a device of this node has less than an eighth of its space left.
+    pub const fn has_full_device(&self) -> bool {
+        self.has_full_device.get()
     }
 
     /// How long to delay a commit because its space is nearly full. A client has a limited amount
     /// of uncommitted data, so the delay limits its rate.
     pub fn commit_delay(&self, request: &Incoming) -> Option<Duration> {
-        if !self.engine.pressure.get().slows_writers() || request.peer.role != Role::Client {
+        if !self.pressure.0.get().slows_writers() || request.peer.role != Role::Client {
             return None;
         }
         let commit = Commit::decode(&request.body).ok()?;
         let bytes: u64 = commit.fragments.iter().map(|fragment| u64::from(fragment.len)).sum();
-        let (map, targets) = (self.ctx.shared.map(), self.engine.targets.all());
+        let (map, targets) = (self.ctx.shared.map(), self.schedule.targets());
         let filled = targets.iter().filter(|target| target.is_filled_by(&map, &commit.descriptor));
         filled.map(|target| target.pressure.get().delay(bytes)).max()
     }
@@ -193,14 +175,13 @@ impl ResidencyService {
     #[inline(never)]
     pub fn engine_status(self: &Rc<Self>) -> LocalBoxFuture<'_, EngineStatus> {
         boxed(|| async move {
-            let schedule = &self.engine.schedule;
-            let pinned_bytes = self.pinned_bytes().await;
-            let (paused_files, paused) = schedule.paused();
+            let pinned_bytes = self.pinned.bytes().await;
+            let (paused_files, paused) = self.schedule.paused();
             EngineStatus {
                 pinned_bytes,
                 operations: self.queue.unfinished(),
-                synced_bytes: schedule.done_bytes(Work::Sync),
-                purged_bytes: schedule.done_bytes(Work::Purge),
+                synced_bytes: self.runner.automatic_bytes(Work::Sync),
+                purged_bytes: self.runner.automatic_bytes(Work::Purge),
                 paused_files,
                 paused,
                 prestage_bytes: self.queue.prestage_backlog(),

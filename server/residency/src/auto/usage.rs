@@ -7,9 +7,11 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::time::Duration;
 
 use bb_cluster::ClusterMap;
+use bb_files::FileContext;
 use bb_proto::engine::Usage;
 use bb_proto::meta::{decode, encode};
 use bb_proto::needs::{Levels, Need, NeedId, UsageDetail};
@@ -20,8 +22,9 @@ use futures_util::future::LocalBoxFuture;
 
 use super::BUSY_INTERVAL;
 use super::pressure::{TIGHT, Thresholds, WHOLE, share};
+use super::schedule::Schedule;
 use super::targets::Target;
-use crate::ResidencyService;
+use crate::{Partitions, ResidencyService};
 
 /// A report counts for this long. A node renews it every second.
 const REPORT_LIFETIME: Duration = Duration::from_secs(5);
@@ -97,8 +100,8 @@ pub struct ShardUsage {
 }
 
 /// The tables of a first shard.
-#[derive(Default)]
-pub(super) struct Reports {
+pub(crate) struct Reports {
+    ctx: FileContext,
     by_shard: RefCell<BTreeMap<u32, ShardUsage>>,
     /// When this node last reported, and the last reply.
     reported: Cell<Option<Instant>>,
@@ -155,66 +158,81 @@ fn merge_details(shards: &[&Report]) -> UsageDetail {
     UsageDetail { levels: Some(levels), needs, has_needs: false }
 }
 
-impl ResidencyService {
-    /// This shard's usage. The cost does not depend on the number of regions.
-    pub(super) fn measure(&self, space: &NodeSpace, thresholds: Thresholds) -> ShardUsage {
-        let (map, partitions) = (self.ctx.shared.map(), self.partitions.all());
-        let (devices, levels) = (space.devices.iter().map(|one| one.1), space.levels(thresholds));
-        let mut usage = Usage {
-            capacity_bytes: devices.clone().map(|(capacity, _)| capacity).sum(),
-            free_bytes: devices.clone().map(|(_, free)| free).sum(),
-            metadata_ppm: levels.partitions_ppm.max(levels.block_tables_ppm),
-            in_flight: self.engine.schedule.in_flight(),
-            ..Target::default().candidates(&map, &partitions)
-        };
-        for partition in &partitions {
-            let state = partition.state();
-            let groups = state.pgs.totals();
-            usage.held_bytes += groups.allocated_bytes - groups.dead_bytes;
-            usage.freeing_bytes += state.pgs.freeing_bytes();
-        }
-        let needs = self.engine.targets.all().into_iter().map(|target| Need {
-            id: target.id.clone(),
-            usage: target.candidates(&map, &partitions),
-            ..Need::default()
-        });
-        let detail = UsageDetail { levels: Some(levels), needs: needs.collect(), has_needs: false };
-        ShardUsage {
-            shard: self.ctx.shared.shard.index,
-            report: Report { usage, detail },
-            free_shares: devices.map(|(capacity, free)| share(free, capacity)).collect(),
-        }
+/// This shard's usage. The cost does not depend on the number of regions.
+pub(super) fn measure(
+    ctx: &FileContext,
+    partitions: &dyn Partitions,
+    schedule: &Schedule,
+    space: &NodeSpace,
+    thresholds: Thresholds,
+) -> ShardUsage {
+    let map = ctx.shared.map();
+    let partitions = &partitions.all();
+    let (devices, levels) = (space.devices.iter().map(|one| one.1), space.levels(thresholds));
+    let mut usage = Usage {
+        capacity_bytes: devices.clone().map(|(capacity, _)| capacity).sum(),
+        free_bytes: devices.clone().map(|(_, free)| free).sum(),
+        metadata_ppm: levels.partitions_ppm.max(levels.block_tables_ppm),
+        in_flight: schedule.in_flight(),
+        ..Target::default().candidates(&map, partitions)
+    };
+    for partition in partitions {
+        let state = partition.state();
+        let groups = state.pgs.totals();
+        usage.held_bytes += groups.allocated_bytes - groups.dead_bytes;
+        usage.freeing_bytes += state.pgs.freeing_bytes();
+    }
+    let needs = schedule.targets().into_iter().map(|target| Need {
+        id: target.id.clone(),
+        usage: target.candidates(&map, partitions),
+        ..Need::default()
+    });
+    let detail = UsageDetail { levels: Some(levels), needs: needs.collect(), has_needs: false };
+    ShardUsage {
+        shard: ctx.shared.shard.index,
+        report: Report { usage, detail },
+        free_shares: devices.map(|(capacity, free)| share(free, capacity)).collect(),
+    }
+}
+
+impl Reports {
+    pub(crate) fn new(ctx: FileContext) -> Rc<Self> {
+        Rc::new(Self {
+            ctx,
+            by_shard: RefCell::default(),
+            reported: Cell::default(),
+            cluster: RefCell::default(),
+            by_node: RefCell::default(),
+            since: Cell::default(),
+        })
     }
 
-    /// Takes the usage of one of this node's shards, and returns the cluster's if it is known. The
-    /// coordinator gets no more reports from a node with many shards than from a node with one.
-    #[inline(never)]
-    pub fn report_shard(&self, own: ShardUsage) -> LocalBoxFuture<'_, Option<Report>> {
-        boxed(|| async move {
-            let (shared, table, now) = (&self.ctx.shared, &self.engine.reports, self.ctx.rt.now());
-            let node = {
-                let mut by_shard = table.by_shard.borrow_mut();
-                by_shard.insert(own.shard, own);
-                let is_recent = table.reported.get().is_some_and(|at| now < at + BUSY_INTERVAL);
-                if is_recent || by_shard.len() < shared.shard.count as usize {
-                    return table.cluster.borrow().clone();
-                }
-                let map = shared.map();
-                let devices_per_group = width(&map).div_ceil(map.data_nodes().count().max(1));
-                let free_shares = by_shard.values().flat_map(|one| &one.free_shares).copied();
-                let shards: Vec<&Report> = by_shard.values().map(|one| &one.report).collect();
-                let usage = Usage {
-                    node: shared.node.0,
-                    bottleneck_free_ppm: bottleneck(free_shares, devices_per_group),
-                    ..sum(shards.iter().map(|one| &one.usage), devices_per_group)
-                };
-                Report { usage, detail: merge_details(&shards) }
+    /// See [`ResidencyService::report_shard`].
+    async fn add_shard(&self, own: ShardUsage) -> Option<Report> {
+        let shared = &self.ctx.shared;
+        let now = self.ctx.rt.now();
+        let node = {
+            let mut by_shard = self.by_shard.borrow_mut();
+            by_shard.insert(own.shard, own);
+            let is_recent = self.reported.get().is_some_and(|at| now < at + BUSY_INTERVAL);
+            if is_recent || by_shard.len() < shared.shard.count as usize {
+                return self.cluster.borrow().clone();
+            }
+            let map = shared.map();
+            let devices_per_group = width(&map).div_ceil(map.data_nodes().count().max(1));
+            let free_shares = by_shard.values().flat_map(|one| &one.free_shares).copied();
+            let shards: Vec<&Report> = by_shard.values().map(|one| &one.report).collect();
+            let usage = Usage {
+                node: shared.node.0,
+                bottleneck_free_ppm: bottleneck(free_shares, devices_per_group),
+                ..sum(shards.iter().map(|one| &one.usage), devices_per_group)
             };
-            table.reported.set(Some(now));
-            let cluster = self.report(&node).await;
-            table.cluster.replace(cluster.clone());
-            cluster
-        })
+            Report { usage, detail: merge_details(&shards) }
+        };
+        self.reported.set(Some(now));
+        let cluster = self.report(&node).await;
+        self.cluster.replace(cluster.clone());
+        cluster
     }
 
     /// Reports this node's usage. Returns the cluster's, unless the coordinator cannot tell.
@@ -226,18 +244,19 @@ impl ResidencyService {
         Report::decode(&self.ctx.caller.call(&address, request).await.ok()?.body).ok()
     }
 
-    pub(crate) fn serve_usage_report(&self, request: &Incoming) -> Result<Response, Failure> {
+    pub(crate) fn serve(&self, request: &Incoming) -> Result<Response, Failure> {
         let report = Report::decode(&request.body)?;
-        let (now, map, table) = (self.ctx.rt.now(), self.ctx.shared.map(), &self.engine.reports);
-        let mut by_node = table.by_node.borrow_mut();
+        let now = self.ctx.rt.now();
+        let map = self.ctx.shared.map();
+        let mut by_node = self.by_node.borrow_mut();
         by_node.retain(|_, (at, _)| now < *at + REPORT_LIFETIME);
         if by_node.is_empty() {
-            table.since.set(now);
+            self.since.set(now);
         }
         by_node.insert(report.usage.node, (now, report));
         let reports: Vec<&Report> =
             map.data_nodes().filter_map(|node| Some(&by_node.get(&node.id)?.1)).collect();
-        if reports.len() < map.data_nodes().count() && now < table.since.get() + COLLECTION_TIME {
+        if reports.len() < map.data_nodes().count() && now < self.since.get() + COLLECTION_TIME {
             return Err(Failure::new(Code::Busy, "some nodes have not reported their usage yet"));
         }
         let usages = reports.iter().map(|one| &one.usage);
@@ -253,9 +272,17 @@ impl ResidencyService {
                 total.bottleneck_free_ppm.min(bottleneck(shares, width(&map)));
         }
         let needs = super::needs::find(&map, &reports, &total);
-        let (has_needs, needs) = (needs.is_some(), needs.unwrap_or_default());
-        let detail = UsageDetail { levels: None, needs, has_needs };
+        let detail = UsageDetail { levels: None, needs, has_needs: true };
         Ok(Response::body(Report { usage: total, detail }.encode()))
+    }
+}
+
+impl ResidencyService {
+    /// Takes the usage of one of this node's shards, and returns the cluster's if it is known. The
+    /// coordinator gets no more reports from a node with many shards than from a node with one.
+    #[inline(never)]
+    pub fn report_shard(&self, own: ShardUsage) -> LocalBoxFuture<'_, Option<Report>> {
+        boxed(|| self.reports.add_shard(own))
     }
 }
 

@@ -83,10 +83,8 @@ impl Hosted {
     pub(super) async fn apply(&self, number: u64, widens: Option<u32>) -> Result<bool, Failure> {
         let mut found = self.import_permissions(number).await?;
         let inode = self.live_inode(number)?;
-        // During an upgrade, the pass may run on an older server, which never sets `widens`.
         let may_widen = !inode.is_directory()
             || widens == Some(inode.version)
-            || !self.view.trees.ctx.shared.annex().has_format_16
             || Mutant::WidenEarly.is_active();
         let limit = if may_widen { Limit::None } else { Limit::NoWider };
         let mut backing = self.backing(number)?;
@@ -243,8 +241,8 @@ impl Hosted {
         Ok(found)
     }
 
-    /// An earlier release, or a server with other mount options, may have accepted an attribute that
-    /// the BFS refuses. A forced end then saves the file without it.
+    /// The BFS may refuse a stored attribute, for example if a server with other mount options has
+    /// accepted it. A forced end then saves the file without it.
     pub(super) fn skip_refused_xattr(&self, name: &[u8], failure: Failure) -> Result<(), Failure> {
         let name = name.escape_ascii();
         let is_refused = matches!(failure.errno, libc::EOPNOTSUPP | libc::E2BIG | libc::ERANGE);

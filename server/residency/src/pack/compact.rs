@@ -14,13 +14,12 @@ use bb_partition::region::fragment_map::ExtentLocation;
 use bb_partition::region::is_packable;
 use bb_partition::region::mutation::RegionId;
 use bb_pgio::ReadOptions;
-use bb_proto::{Capability, Failure, Fid, PgBody, PgDescriptor, PgId, Rights, SessionId};
+use bb_proto::{Failure, Fid, PgBody, PgDescriptor, PgId};
 use futures_util::stream::{self, StreamExt};
 
-use super::ResidencyService;
-use super::pack::{GROUPS_MAX, PackedFragment, Packing};
-use super::prestage::window_of;
-use super::sync::copy;
+use super::{GROUPS_MAX, PackedFragment, Packer, Packing};
+use crate::region::prestage::window_of;
+use crate::region::sync::copy;
 
 /// Interval between passes.
 const PASS_INTERVAL: Duration = Duration::from_millis(200);
@@ -38,13 +37,13 @@ struct Survivor {
     len: usize,
 }
 
-impl ResidencyService {
+impl Packer {
     /// Compacts while the engine wants it. Never returns.
-    pub(super) async fn compact_loop(&self) {
+    pub(crate) async fn compact_loop(&self) {
         let mut interval = PASS_INTERVAL;
         loop {
             self.ctx.rt.sleep(interval).await;
-            if self.engine.wants_compaction() {
+            if self.pressure.wants_compaction() {
                 let is_stuck = self.compact_pass().await;
                 interval = if is_stuck { (interval * 2).min(BACKOFF_MAX) } else { PASS_INTERVAL };
             }
@@ -57,7 +56,7 @@ impl ResidencyService {
         let (mut has_moved, mut has_failed) = (false, false);
         for partition in self.partitions.all() {
             let mut after = None;
-            while self.engine.wants_compaction() && partition.serves() {
+            while self.pressure.wants_compaction() && partition.serves() {
                 let Some((fid, bytes)) = partition.state().pgs.overwritten().next(after) else {
                     break;
                 };
@@ -104,9 +103,9 @@ impl ResidencyService {
         let map = self.ctx.shared.map();
         let first = survivors(partition, id, from, 1).pop();
         let slice = first.and_then(|first| slice_of(&map, &first.descriptor));
-        let own = slice.map(|slice| self.slice_io.get(&self.ctx, slice));
-        let io = own.as_deref().unwrap_or(&self.io);
-        let geometry = self.geometry_for(io)?;
+        let own = slice.map(|slice| self.groups.io_of(slice));
+        let io = own.as_deref().unwrap_or(self.groups.io());
+        let geometry = self.groups.geometry_for(io)?;
         let mut survivors = survivors(partition, id, from, window_of(geometry));
         let alike = survivors.iter().take_while(|one| slice_of(&map, &one.descriptor) == slice);
         survivors.truncate(alike.count());
@@ -133,16 +132,8 @@ impl ResidencyService {
         survivor: &Survivor,
     ) -> Result<PackedFragment, Failure> {
         let Survivor { descriptor, offset, pg_offset, len } = survivor;
-        let capability =
-            Capability { session: SessionId(0), fid, rights: Rights::SERVER, signature: [0; 16] };
-        let fetch = self.io.reclaim.fetch(
-            &capability,
-            descriptor,
-            *pg_offset,
-            *len,
-            ReadOptions::default(),
-        );
-        let (chunks, _) = fetch.await.map_err(|error| super::error::from_read(&error))?;
+        let read = self.groups.read(fid, descriptor, *pg_offset, *len, ReadOptions::default());
+        let chunks = read.await.map_err(|error| crate::error::from_read(&error))?;
         let mut bytes = vec![0; *len];
         copy(&chunks, *pg_offset, &mut bytes);
         Ok(PackedFragment {

@@ -30,21 +30,20 @@ use bb_pgio::{ReadError, ReadOptions};
 use bb_proto::meta::{
     FragmentState, PgStatus, PgStatusReply, RegionOperationReply, decode, encode,
 };
-use bb_proto::{
-    Capability, Code, Failure, Fragment, Kind, PgDescriptor, Reader, RegionIndex, Rights,
-    ServiceClass, SessionId,
-};
+use bb_proto::{Code, Failure, Fragment, Kind, PgDescriptor, Reader, RegionIndex, ServiceClass};
 use bb_runtime::{Buf, BufMut};
 use bb_transport::Outgoing;
 use futures_util::stream::{self, StreamExt};
 
-use super::batch::{BATCH_BYTES, ExtentBatch, PgRead, SyncExtent, SyncRound, runs, written};
-use super::region_request::RegionJob;
-use super::{ResidencyService, error};
+use super::RegionRunner;
+use crate::batch::{ExtentBatch, PgRead, SyncExtent, SyncRound, runs, written};
+use crate::error;
+use crate::partitions::{change, change_with_retry};
+use crate::region_request::RegionJob;
 
 /// Maximum number of fragments per round. Each takes 40 bytes in the end record, which is limited
 /// to 256 KiB.
-pub(super) const ROUND_EXTENTS_MAX: usize = 4_096;
+pub(crate) const ROUND_EXTENTS_MAX: usize = 4_096;
 /// Maximum number of bytes per round. Larger rounds need fewer fsyncs but log their progress less
 /// often.
 const ROUND_BYTES: u64 = 256 << 20;
@@ -58,7 +57,7 @@ const READS_IN_FLIGHT: usize = 8;
 const HOME_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
 /// The progress of a round.
-pub(super) struct RoundProgress {
+pub(crate) struct RoundProgress {
     stop: Cell<bool>,
     /// The first error that stopped the round, such as a BFS error. No data of the round becomes
     /// clean.
@@ -71,7 +70,7 @@ pub(super) struct RoundProgress {
     skipped: RefCell<Vec<u64>>,
 }
 
-impl ResidencyService {
+impl RegionRunner {
     pub(super) async fn sync(
         &self,
         job: &RegionJob,
@@ -99,14 +98,17 @@ impl ResidencyService {
         loop {
             job.check_cancelled()?;
             let mut bytes_max = ROUND_BYTES;
-            if let Some(most) = self.limited_round_bytes(job).map(|most| most.min(ROUND_BYTES)) {
+            if let Some(most) =
+                self.limits.limited_round_bytes(job).map(|most| most.min(ROUND_BYTES))
+            {
                 let planned =
                     |region: &Region| next_dirty_range(region, Range { start, end }, most);
                 let planned = partition.state().regions.get(job.request.id).and_then(planned);
                 bytes_max = planned.map_or(most, |(_, bytes)| bytes);
-                Box::pin(self.pay_region(job, partition, planned.map_or(0, |_| bytes_max))).await?;
+                Box::pin(self.limits.pay_region(job, partition, planned.map_or(0, |_| bytes_max)))
+                    .await?;
             }
-            self.wait_for_range(partition, job).await?;
+            self.recovery.wait_for_range(partition, job).await?;
             let next = self.next_round(job, partition, Range { start, end }, bytes_max).await?;
             let Some(range) = next else { break };
             let result = self.round(job, partition, range).await?;
@@ -144,7 +146,7 @@ impl ResidencyService {
             if region.truncating().is_some() {
                 return Err(error::from_region(RegionRejection::Truncating));
             }
-            self.check_epoch(job, region)?;
+            job.check_epoch(region)?;
             Ok(Some(round))
         };
         self.wait_until(partition, next).await
@@ -158,14 +160,14 @@ impl ResidencyService {
     ) -> Result<RoundResult, Failure> {
         let (id, op) = (job.request.id, job.request.op);
         let writer = self.ctx.shared.process_wide.writers.begin(id.fid);
-        let begin = RegionMutation::SyncBegin { id, op, process: self.process(), range };
+        let begin = RegionMutation::SyncBegin { id, op, process: self.ctx.shared.process(), range };
         if Mutant::SyncWithoutIntent.is_active() {
             let round = collect_round(&partition.state(), job, range);
             let progress = self.write_round(job, partition, &round).await;
-            self.change(partition, begin).await?;
+            change(partition, begin).await?;
             return self.end_round(job, partition, &writer, &round, progress).await;
         }
-        match self.change(partition, begin).await? {
+        match change(partition, begin).await? {
             RegionOutcome::Bytes(0) => return Ok(RoundResult::default()),
             RegionOutcome::Bytes(_) => {}
             RegionOutcome::Rejected(rejection) => return Err(error::from_region(rejection)),
@@ -181,14 +183,14 @@ impl ResidencyService {
     }
 
     /// Writes the fragments under the job's intent.
-    pub(super) async fn write_pending(
+    pub(crate) async fn write_pending(
         &self,
         job: &RegionJob,
         partition: &Rc<Partition>,
         range: Range,
     ) -> (SyncRound, RoundProgress) {
         let epoch = match partition.state().regions.get(job.request.id) {
-            Some(region) => self.check_epoch(job, region),
+            Some(region) => job.check_epoch(region),
             None => Err(error::from_region(RegionRejection::Dropped)),
         };
         if let Err(failure) = epoch {
@@ -202,7 +204,7 @@ impl ResidencyService {
     }
 
     /// Fsyncs the file and logs which fragments became clean. If the BFS failed, none did.
-    pub(super) async fn end_round(
+    pub(crate) async fn end_round(
         &self,
         job: &RegionJob,
         partition: &Rc<Partition>,
@@ -224,7 +226,7 @@ impl ResidencyService {
         let list: Vec<Written> =
             if failure.is_none() { written(&round.groups, &extents) } else { Vec::new() };
         let end = RegionMutation::SyncEnd { id, op, written: list };
-        let outcome = self.change_with_retry(partition, end).await?;
+        let outcome = change_with_retry(&self.ctx.rt, partition, end).await?;
         if failure.is_none() && late {
             failure = self.fsync(job, writer).await.err();
         }
@@ -246,7 +248,7 @@ impl ResidencyService {
         }
     }
 
-    pub(super) async fn fsync(
+    pub(crate) async fn fsync(
         &self,
         job: &RegionJob,
         writer: &WriterRegistration,
@@ -290,15 +292,8 @@ impl ResidencyService {
         progress: &RoundProgress,
     ) -> Result<(), Failure> {
         job.check_cancelled()?;
-        let _turn = self.transfer_turn(job, batch.buffer_bytes()).await;
-        // Take all buffers of the batch before the first request. See invariant 14 (no deadlock
-        // when full).
-        let _budget = self.budget.acquire(batch.buffer_bytes().min(2 * BATCH_BYTES)).await;
-        let sizes: Vec<usize> = batch.spans.iter().map(|span| span.len).collect();
-        let mut buffers = self.io.reclaim.take_buffers(&sizes).await;
-        for (buffer, size) in buffers.iter_mut().zip(&sizes) {
-            buffer.set_len(*size);
-        }
+        let _turn = self.limits.transfer_turn(job, batch.buffer_bytes()).await;
+        let (_budget, buffers) = self.groups.batch_buffers(batch).await;
         let buffers = RefCell::new(buffers);
         let fill = |read: PgRead| {
             let buffers = &buffers;
@@ -348,14 +343,17 @@ impl ResidencyService {
         buffers: &RefCell<Vec<BufMut>>,
     ) -> Result<bool, Failure> {
         let descriptor = &round.groups[read.group];
-        let mut result = self.fetch(job, descriptor, read, ReadOptions::default()).await;
+        let fid = job.request.id.fid;
+        let from = read.from as usize;
+        let len = (read.to - read.from) as usize;
+        let mut result = self.groups.read(fid, descriptor, from, len, ReadOptions::default()).await;
         if matches!(result, Err(ReadError::Stale)) {
             let Some(newer) = self.refresh_descriptor(job, partition, read, descriptor).await?
             else {
                 return Ok(false);
             };
             let confirmed = ReadOptions { stale_is_missing: true };
-            result = self.fetch(job, &newer, read, confirmed).await;
+            result = self.groups.read(fid, &newer, from, len, confirmed).await;
         }
         let chunks = match result {
             Ok(chunks) => chunks,
@@ -371,24 +369,6 @@ impl ResidencyService {
             copy(&chunks, extent.fragment.pg_offset as usize, out);
         }
         Ok(true)
-    }
-
-    async fn fetch(
-        &self,
-        job: &RegionJob,
-        descriptor: &PgDescriptor,
-        read: &PgRead,
-        options: ReadOptions,
-    ) -> Result<Vec<bb_pgio::PgSlice>, ReadError> {
-        let capability = Capability {
-            session: SessionId(0),
-            fid: job.request.id.fid,
-            rights: Rights::SERVER,
-            signature: [0; 16],
-        };
-        let (from, len) = (read.from as usize, (read.to - read.from) as usize);
-        let fetched = self.io.reclaim.fetch(&capability, descriptor, from, len, options).await;
-        fetched.map(|(chunks, _report)| chunks)
     }
 
     /// Handles a `Stale` reply from a member. If the fragment is still current, fetches the group's
@@ -433,7 +413,7 @@ impl ResidencyService {
 
 /// The result of a round.
 #[derive(Default)]
-pub(super) struct RoundResult {
+pub(crate) struct RoundResult {
     pub clean: u64,
     dirty_again: u64,
     pub failure: Option<Failure>,
@@ -456,11 +436,11 @@ impl Default for RoundProgress {
 
 impl RoundProgress {
     /// True if every fragment of `round` was written, in order.
-    pub(super) fn is_complete(&self, round: &SyncRound) -> bool {
+    pub(crate) fn is_complete(&self, round: &SyncRound) -> bool {
         self.failure.borrow().is_none() && runs(&self.written.borrow()) == runs(&round.extents)
     }
 
-    pub(super) fn failed(failure: Failure) -> Self {
+    pub(crate) fn failed(failure: Failure) -> Self {
         Self { failure: RefCell::new(Some(failure)), ..Self::default() }
     }
 }
@@ -545,7 +525,7 @@ fn slice_buffers(batch: &ExtentBatch, buffers: &[Buf], start: u64, end: u64) -> 
 }
 
 /// Copies a range of a group from `chunks`, which must cover it, into `out`.
-pub(super) fn copy(chunks: &[bb_pgio::PgSlice], pg_offset: usize, out: &mut [u8]) {
+pub(crate) fn copy(chunks: &[bb_pgio::PgSlice], pg_offset: usize, out: &mut [u8]) {
     let end = pg_offset + out.len();
     for chunk in chunks {
         let chunk_end = chunk.pg_offset + chunk.bytes.len();

@@ -10,18 +10,19 @@ use bb_partition::region::mutation::Range;
 use bb_proto::meta::{Attributes, Residency as Kind};
 use bb_proto::{Code, Failure, RegionIndex};
 
-use super::file_jobs::{FileJob, Force};
-use super::{ResidencyService, error};
+use super::FileRunner;
+use crate::error;
+use crate::file_jobs::{FileJob, Force};
 
-impl ResidencyService {
+impl FileRunner {
     /// Like [`Self::resolve_external_change`], but returns the file's attributes afterwards, or
     /// `None` if nothing is left to sync. An unchanged file takes one stat.
     pub(super) async fn resolve_and_stat(
         &self,
         job: &Rc<FileJob>,
     ) -> Result<Option<Attributes>, Failure> {
-        let found = self.stat(&self.quiescent_record(job)?).await?;
-        let record = self.quiescent_record(job)?;
+        let found = self.stat(&job.quiescent_record()?).await?;
+        let record = job.quiescent_record()?;
         if compare(&record, stamp_of(&found), found.ctime_ns) == Comparison::Same
             && !record.rare().conflict
         {
@@ -30,7 +31,7 @@ impl ResidencyService {
         if !self.resolve_external_change(job).await? {
             return Ok(None);
         }
-        self.stat(&self.record(job)?).await.map(Some)
+        self.stat(&job.record()?).await.map(Some)
     }
 
     /// Compares the file on the BFS with its BFS stamp. If it may have changed, its clean data is
@@ -38,11 +39,11 @@ impl ResidencyService {
     /// [`Force::Buffer`] resolves.
     /// Returns false if nothing is left to sync.
     pub(super) async fn resolve_external_change(&self, job: &Rc<FileJob>) -> Result<bool, Failure> {
-        let record = self.quiescent_record(job)?;
+        let record = job.quiescent_record()?;
         let found = self.stat(&record).await?;
         let mut stamp = stamp_of(&found);
         // Another node may have served the partition and synced the file during the stat.
-        let record = self.quiescent_record(job)?;
+        let record = job.quiescent_record()?;
         let comparison = compare(&record, stamp, found.ctime_ns);
         if comparison == Comparison::Same && !record.rare().conflict
             || Mutant::IgnoreGuard.is_active()
@@ -50,7 +51,7 @@ impl ResidencyService {
             return Ok(true);
         }
         if comparison != Comparison::Changed && !record.rare().conflict {
-            let revalidation = self.file_ctx.revalidation(&record, &found);
+            let revalidation = self.ctx.revalidation(&record, &found);
             self.purge_clean(job, &record, Range::ALL).await?;
             for change in revalidation {
                 job.change_file(change).await?;
@@ -61,7 +62,7 @@ impl ResidencyService {
         let in_file =
             |region: &RegionIndex| (u64::from(region.0) << record.region_log2) < record.size;
         let regions = record.regions().filter(in_file).collect();
-        let has_unsynced = self.unsynced(job.fid, regions).await?.bytes > 0;
+        let has_unsynced = self.caller.unsynced(job.fid, regions).await?.bytes > 0;
         let has_local_changes =
             has_unsynced || record.rare().conflict || record.size != record.stamp.size;
         match (has_local_changes, job.force) {
@@ -69,7 +70,7 @@ impl ResidencyService {
                 self.purge_clean(job, &record, Range::ALL).await?;
                 job.change_file(FileChange::Rebase { stamp }).await?;
                 // A client may have written since the dirty data was counted.
-                self.files.raise_to_regions(&job.partition, job.fid, &self.record(job)?).await?;
+                self.files.raise_to_regions(&job.partition, job.fid, &job.record()?).await?;
                 Ok(false)
             }
             // `Backing` was applied before the request was acknowledged. This conflict is newer.
@@ -83,13 +84,13 @@ impl ResidencyService {
             }
             (true, Force::Buffer) => {
                 // An emptied file has lost the clean data too, so the buffer has its only copy.
-                if stamp.size == 0 && self.ctx.shared.map().has_format_21() {
+                if stamp.size == 0 {
                     self.files.mark_regions(job.fid, &record, true).await?;
                 }
                 self.purge_clean(job, &record, Range::ALL).await?;
                 if stamp.size > record.size {
                     // Remove the data that was written out of band beyond the buffered file's end.
-                    let (bfs, bfs_handle) = (&*self.ctx.bfs, self.bfs_handle(&record));
+                    let (bfs, bfs_handle) = (&*self.ctx.bfs, self.files.bfs_handle(&record.key));
                     let truncated = bfs.truncate(&bfs_handle, record.size).await;
                     error::confirm(bfs, truncated, "truncate").await?;
                     stamp = stamp_of(&self.stat(&record).await?);
@@ -115,6 +116,6 @@ impl ResidencyService {
             record.regions().filter(|region| wanted.contains(&u64::from(region.0))).collect();
         let op = self.queue.new_op();
         let purge = FileJob::new(op, job.fid, job.partition.clone(), Kind::Purge, range);
-        self.run_regions(&purge, &regions).await
+        self.caller.run(&purge, &regions).await
     }
 }

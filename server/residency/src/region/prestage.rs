@@ -22,9 +22,11 @@ use bb_runtime::{Buf, BufMut};
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 
-use super::group::GroupContents;
-use super::region_request::RegionJob;
-use super::{ResidencyService, error};
+use super::RegionRunner;
+use crate::error;
+use crate::group::GroupContents;
+use crate::partitions::{change, change_with_retry};
+use crate::region_request::RegionJob;
 
 /// Maximum number of groups in flight per region.
 const GROUPS_IN_FLIGHT: usize = 4;
@@ -35,7 +37,7 @@ const GROUP_BYTES_MIN: u64 = 4096;
 const NO_SPACE_TIMEOUT: Duration = Duration::from_secs(3);
 const NO_SPACE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-impl ResidencyService {
+impl RegionRunner {
     pub(super) async fn prestage(
         &self,
         job: &RegionJob,
@@ -43,16 +45,16 @@ impl ResidencyService {
     ) -> Result<RegionOperationReply, Failure> {
         let (id, op) = (job.request.id, job.request.op);
         job.check_known(partition)?;
-        self.wait_for_range(partition, job).await?;
+        self.recovery.wait_for_range(partition, job).await?;
         self.open_region(job, partition).await?;
         let begin = RegionMutation::StageBegin {
             id,
             op,
-            process: self.process(),
+            process: self.ctx.shared.process(),
             range: job.request.range,
             epoch: job.request.epoch,
         };
-        match self.change(partition, begin).await? {
+        match change(partition, begin).await? {
             RegionOutcome::Bytes(0) => return Ok(RegionOperationReply::default()),
             RegionOutcome::Bytes(_) => {}
             RegionOutcome::Rejected(rejection) => return Err(error::from_region(rejection)),
@@ -65,7 +67,7 @@ impl ResidencyService {
         }
         let result = self.stage_all(job, partition).await;
         let end = RegionMutation::StageEnd { id, op };
-        match self.change_with_retry(partition, end).await? {
+        match change_with_retry(&self.ctx.rt, partition, end).await? {
             RegionOutcome::Rejected(rejection)
                 if rejection != RegionRejection::UnknownOperation =>
             {
@@ -78,7 +80,7 @@ impl ResidencyService {
     /// Opens the region with the file's region size and epoch, if it is not open yet.
     async fn open_region(&self, job: &RegionJob, partition: &Rc<Partition>) -> Result<(), Failure> {
         let id = job.request.id;
-        let known = partition.state().regions.get(id).map(|region| self.check_epoch(job, region));
+        let known = partition.state().regions.get(id).map(|region| job.check_epoch(region));
         if let Some(check) = known {
             return check;
         }
@@ -86,7 +88,7 @@ impl ResidencyService {
         // region would leak it.
         let truncates_after = Some(job.request.epoch.0);
         let query = FileStat { fid: id.fid.into(), truncates_after, ..FileStat::default() };
-        let file: FileState = self.file_ctx.call_file(Kind::FileStat, id.fid, &query).await?;
+        let file: FileState = self.ctx.call_file(Kind::FileStat, id.fid, &query).await?;
         if !file.known {
             return Err(error::from_region(RegionRejection::Dropped));
         }
@@ -95,14 +97,14 @@ impl ResidencyService {
         }
         let (region_log2, epoch) = (job.request.region_log2, job.request.epoch);
         let open = RegionMutation::Truncate { id, region_log2, epoch, size: u64::MAX, done: true };
-        match self.change(partition, open).await? {
+        match change(partition, open).await? {
             RegionOutcome::Rejected(rejection) => Err(error::from_region(rejection)),
             _ => Ok(()),
         }
     }
 
     async fn stage_all(&self, job: &RegionJob, partition: &Rc<Partition>) -> Result<u64, Failure> {
-        let window = window_of(self.stage_geometry()?);
+        let window = window_of(self.groups.stage_geometry()?);
         let failure: RefCell<Option<Failure>> = RefCell::default();
         let stage = |range: Range| {
             let failure = &failure;
@@ -123,41 +125,6 @@ impl ResidencyService {
         failure.into_inner().map_or(Ok(bytes), Err)
     }
 
-    /// Refuses a prestage that not even an empty buffer could hold, before it displaces other data.
-    pub(super) fn check_fits(&self, bytes: u64) -> Result<(), Failure> {
-        let map = self.ctx.shared.map();
-        let devices = map.devices.iter().filter(|device| !device.retired);
-        let capacity = devices.map(|device| device.capacity_bytes).fold(0, u64::saturating_add);
-        let capacity = capacity / u64::from(map.data + map.parity).max(1) * u64::from(map.data);
-        if bytes <= capacity {
-            return Ok(());
-        }
-        let why = format!(
-            "the prestage needs {} MiB, holes included, but the whole buffer holds {} MiB without \
-             its parity; the file can be read without a prestage",
-            bytes.div_ceil(1 << 20),
-            capacity >> 20
-        );
-        Err(Failure::errno(libc::ENOSPC, why))
-    }
-
-    /// The geometry for new groups, reduced if fewer devices are available. Too few devices gives
-    /// `Busy` and not `NoSpace`, because most are only temporarily offline.
-    pub(super) fn stage_geometry(&self) -> Result<Geometry, Failure> {
-        self.geometry_for(&self.io)
-    }
-
-    /// The geometry of a group that `io` writes now.
-    pub(super) fn geometry_for(&self, io: &super::GroupIo) -> Result<Geometry, Failure> {
-        let map = self.ctx.shared.map();
-        let small = |count: u32| u8::try_from(count).unwrap_or(u8::MAX);
-        let wanted = Geometry::new(small(map.data), small(map.parity));
-        let wanted = wanted.map_err(|e| Failure::new(Code::Invalid, e.to_string()))?;
-        io.background.usable_geometry(wanted).ok_or_else(|| {
-            Failure::new(Code::Busy, "too few devices are available to write a parity group")
-        })
-    }
-
     /// Prestages one range. It becomes one group, unless devices were lost since the range was
     /// planned.
     async fn stage_range(
@@ -166,11 +133,11 @@ impl ResidencyService {
         partition: &Rc<Partition>,
         range: Range,
     ) -> Result<u64, Failure> {
-        self.pay_region(job, partition, range.end - range.start).await?;
+        self.limits.pay_region(job, partition, range.end - range.start).await?;
         let (mut start, mut bytes) = (range.start, 0);
         let mut deadline = None;
         while start < range.end {
-            let geometry = self.stage_geometry()?;
+            let geometry = self.groups.stage_geometry()?;
             let window = window_of(geometry);
             let end = range.end.min((start / window + 1) * window);
             match self.stage_group(job, partition, geometry, Range { start, end }).await {
@@ -185,7 +152,7 @@ impl ResidencyService {
                     // map shows that or they are back.
                     let until = *deadline.get_or_insert(self.ctx.rt.now() + NO_SPACE_TIMEOUT);
                     self.ctx.rt.sleep(NO_SPACE_RETRY_INTERVAL).await;
-                    let shrank = self.stage_geometry()?.total() < geometry.total();
+                    let shrank = self.groups.stage_geometry()?.total() < geometry.total();
                     if !shrank && self.ctx.rt.now() >= until {
                         return Err(failure);
                     }
@@ -210,8 +177,8 @@ impl ResidencyService {
         let layout = PgLayout::fit(geometry, len, self.ctx.shared.chunk.log2_for(len, 1))
             .with_codec(self.ctx.shared.map().codec);
         let block = layout.block_bytes();
-        let _turn = self.transfer_turn(job, len as u64).await;
-        let (_permit, data, parity) = self.group_buffers(&layout).await;
+        let _turn = self.limits.transfer_turn(job, len as u64).await;
+        let (_permit, data, parity) = self.groups.group_buffers(&layout).await;
         let read = |(index, buffer): (usize, BufMut)| {
             let wanted = block.min(len.saturating_sub(index * block));
             self.read_block(job, range.start + (index * block) as u64, buffer, block, wanted)
@@ -243,7 +210,9 @@ impl ResidencyService {
             packed: Vec::new(),
             fragments: vec![Fragment { offset: range.start, pg_offset: 0, len }],
         };
-        self.write_group(&self.io.background, partition, &sealed, &contents).await?;
+        self.groups
+            .write_group(&self.groups.io().background, partition, &sealed, &contents)
+            .await?;
         Ok(used as u64)
     }
 
@@ -270,7 +239,7 @@ impl ResidencyService {
 }
 
 /// Maximum number of data bytes in a group.
-pub(super) fn window_of(geometry: Geometry) -> u64 {
+pub(crate) fn window_of(geometry: Geometry) -> u64 {
     PgLayout::full(geometry, 14).data_bytes().min(PG_DATA_BYTES_MAX) as u64
 }
 
