@@ -31,13 +31,13 @@ fn previous_programs() -> PathBuf {
     std::env::var_os("BB_PREVIOUS_PROGRAMS").map_or_else(own, PathBuf::from)
 }
 
-/// Whether the servers have enabled the format that transfers need.
+/// Whether the servers have enabled the format of the last release.
 fn has_new_format(cluster: &TestCluster) -> bool {
     let (executor, ring) = bb_client::executor().expect("an executor");
     let observer = Observer::over_tcp(&executor, &ring, &cluster.addresses(), "test");
     let observer = observer.expect("an observer");
     let view = executor.block_on(observer.poll(Duration::from_secs(30)));
-    view.expect("a server replies").map.has_format_13()
+    view.expect("a server replies").map.has_format_21()
 }
 
 /// Changes the cluster map with this build's tool.
@@ -75,7 +75,7 @@ fn accepts_transfer(cluster: &TestCluster) -> bool {
 
 /// Runs the program that calls every function of the C API.
 fn use_library(library: &Programs, round: usize) {
-    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../compat/c3f7d93");
+    let fixtures = crate::compat::fixture("release-0.5");
     let program = library.compile("cc", &fixtures.join("client.c"), &fixtures.join("include"));
     let mut command = Command::new(program);
     library.prepare(&mut command);

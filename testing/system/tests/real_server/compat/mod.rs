@@ -1,22 +1,25 @@
-//! Runs today's code against the state and the programs of an earlier version (testing/compat/README.md).
+//! Runs today's code against stored clusters and the programs of the last release
+//! (testing/compat/README.md).
 
-#[expect(deprecated, reason = "the program uses the names of its release")]
-#[path = "../../../../compat/c3f7d93/client.rs"]
-mod client;
 mod state;
 mod transfers;
 
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::support::cluster::single;
+use crate::support::mount::bbfs;
 use crate::support::programs::Programs;
-use crate::support::{TestCluster, bbd};
-use bb_testkit::{free_addresses, tie_to_parent};
+use crate::support::{TestCluster, bbd, preload_library, translator_library};
+use bb_testkit::tie_to_parent;
 use tempfile::TempDir;
 
-fn fixture(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../compat/c3f7d93").join(name)
+/// The stored format versions.
+const FORMATS: RangeInclusive<u32> = 1..=22;
+
+pub fn fixture(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../compat").join(name)
 }
 
 fn temporary_directory() -> TempDir {
@@ -30,66 +33,36 @@ fn run(command: &mut Command) {
     assert!(output.status.success(), "{command:?}: {}\n{out}{errors}", output.status);
 }
 
-/// A rename across the workspace also edits `client.rs`, which would hide the break.
+/// A rename across the repository would also edit the programs, and hide the break.
 #[test]
 fn fixtures_are_unchanged() {
-    for directory in [
-        "",
-        "../format-2",
-        "../format-3",
-        "../format-4",
-        "../format-5",
-        "../format-6",
-        "../format-7",
-        "../format-8",
-        "../format-9",
-        "../format-10",
-        "../format-11",
-        "../format-12",
-        "../format-13",
-        "../format-14",
-        "../format-15",
-        "../format-16",
-        "../format-17",
-        "../format-18",
-        "../format-19",
-        "../format-20",
-        "../format-21",
-        "../format-22",
-    ]
-    .map(fixture)
-    {
+    let formats = FORMATS.map(|format| format!("format-{format}"));
+    for directory in formats.chain(["release-0.5".to_owned()]) {
         run(Command::new("sha256sum")
             .args(["--check", "--quiet", "SHA256SUMS"])
-            .current_dir(directory));
+            .current_dir(fixture(&directory)));
     }
 }
 
 #[test]
-fn real_c_program_of_c3f7d93_works() {
+fn real_c_program_of_the_last_release_works() {
     let cluster = TestCluster::started(single(64));
     let programs = Programs::new(&cluster, 60);
+    let source = fixture("release-0.5/client.c");
     let mut command =
-        Command::new(programs.compile("cc", &fixture("client.c"), &fixture("include")));
+        Command::new(programs.compile("cc", &source, &fixture("release-0.5/include")));
     programs.prepare(&mut command);
     run(command.arg(programs.create_directory("client").0));
 }
 
 #[test]
-fn real_rust_program_of_c3f7d93_works() {
+fn real_manual_examples_of_the_last_release_work() {
     let cluster = TestCluster::started(single(64));
-    client::run(cluster.address()).expect("no call fails");
-}
-
-#[test]
-fn real_shell_script_of_c3f7d93_works() {
-    let (bbd, directory) = (bbd(), temporary_directory());
-    // Its cluster has no authentication, so it takes the upgrade step of CHANGELOG.md for that.
-    let original = std::fs::read_to_string(fixture("commands.sh")).expect("reads");
-    let upgraded = directory.path().join("commands.sh");
-    let text = original.replace("printf '[bfs]", r#"printf '[auth]\nmethod = "none"\n[bfs]"#);
-    std::fs::write(&upgraded, text).expect("writes");
-    let mut script = Command::new("sh");
-    script.env("BB_AUTH", "none").arg(upgraded).arg(bbd.parent().expect("a directory"));
-    run(script.arg(directory.path()).args(free_addresses(3).expect("free ports")));
+    let directory = temporary_directory();
+    // `bbctl run` finds these beside itself.
+    let _built = (bbfs(), preload_library(), translator_library());
+    let path = format!("{}:/usr/bin:/bin", bbd().parent().expect("a directory").display());
+    let mut script = Command::new(fixture("release-0.5/manual.sh"));
+    script.env("PATH", path).env("USER", "alice").env("BFS", cluster.bfs());
+    run(script.env("BB_SERVERS", cluster.address()).current_dir(directory.path()));
 }

@@ -9,8 +9,9 @@ use bb_testkit::{Auth, ClusterSpec, ServerSpec, Store};
 use rustix::mount::{MountPropagationFlags, UnmountFlags, mount_change, unmount};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 use serde_json::Value;
+use tempfile::TempDir;
 
-use super::{fixture, run, temporary_directory};
+use super::{FORMATS, fixture, run, temporary_directory};
 use crate::support::cluster::{server, spec};
 use crate::support::{TestCluster, bytes, not_run, read, write};
 
@@ -62,38 +63,33 @@ fn frag_stat(cluster: &TestCluster, path: &str) -> Value {
 }
 
 #[test]
-fn real_cluster_state_of_c3f7d93_is_read_written_and_synced() {
-    check_state(&fixture(""), start_and_migrate);
+fn real_cluster_state_of_format_1_is_read_written_and_synced() {
+    check_state(1, start_and_migrate);
 }
 
 #[test]
 fn real_cluster_state_of_format_2_is_read_written_and_synced() {
-    check_state(&fixture("../format-2"), start_all);
+    check_state(2, start_all);
 }
 
 #[test]
 fn real_cluster_state_of_format_3_is_read_written_and_synced() {
-    check_state(&fixture("../format-3"), start_all);
+    check_state(3, start_all);
 }
 
 #[test]
 fn real_cluster_state_of_format_4_is_read_written_and_synced() {
-    check_state(&fixture("../format-4"), start_all);
+    check_state(4, start_all);
 }
 
 #[test]
 fn real_cluster_state_of_format_5_is_read_written_and_synced() {
-    check_state(&fixture("../format-5"), start_all);
+    check_state(5, start_all);
 }
 
 #[test]
 fn real_cluster_state_of_format_6_is_read_written_and_synced() {
-    check_state(&fixture("../format-6"), |cluster, bfs| {
-        for config in cluster.servers.iter().map(bb_testkit::Server::config) {
-            let text = fs::read_to_string(&config).expect("read");
-            fs::write(config, text.replace("buffers = 67108864", "buffers = '128MiB'"))
-                .expect("written");
-        }
+    check_state(6, |cluster, bfs| {
         start_all(cluster, bfs);
         assert_eq!(cluster.status()["nodes"][2]["shards"][1]["devices"], serde_json::json!([3]));
     });
@@ -101,32 +97,26 @@ fn real_cluster_state_of_format_6_is_read_written_and_synced() {
 
 #[test]
 fn real_cluster_state_of_format_7_is_read_written_and_synced() {
-    check_state(&fixture("../format-7"), |cluster, bfs| {
-        for config in cluster.servers.iter().map(bb_testkit::Server::config) {
-            let text = fs::read_to_string(&config).expect("read");
-            fs::write(config, text.replace("[node]", "[node]\nslice = 'a'")).expect("written");
-        }
+    check_state(7, |cluster, bfs| {
         start_all(cluster, bfs);
         let quotas = cluster.bbctl_ok(&["--json", "quota", "4242", "4243"]);
         let quotas: Value = serde_json::from_str(&quotas).expect("JSON");
         let limits = [0, 1].map(|at| quotas["groups"][at]["limit_bytes"].as_u64());
         assert_eq!(limits, [Some(1_000_000_000_000), Some(2_000_000_000_000)]);
-        // The servers enable format 8 by themselves, and a sync then keeps the ctime.
+        // The servers have enabled format 8 at their start, so a sync keeps the ctime.
         let ctime = || stat(cluster, "/upgraded")["ctime_ns"].clone();
-        let input = fixture("files.jsonl");
-        cluster.wait("format 8", 60, |_| {
-            cluster.bbctl_ok(&["cp", input.to_str().expect("text"), "bb:/upgraded"]);
-            let before = ctime();
-            cluster.bbctl_ok(&["sync", "/upgraded"]);
-            ctime() == before
-        });
+        let input = fixture("format-7/files.jsonl");
+        cluster.bbctl_ok(&["cp", input.to_str().expect("text"), "bb:/upgraded"]);
+        let before = ctime();
+        cluster.bbctl_ok(&["sync", "/upgraded"]);
+        assert_eq!(ctime(), before);
         cluster.bbctl_ok(&["rm", "/upgraded"]);
     });
 }
 
 #[test]
 fn real_cluster_state_of_format_8_is_read_written_and_synced() {
-    check_state(&fixture("../format-8"), |cluster, bfs| {
+    check_state(8, |cluster, bfs| {
         start_all(cluster, bfs);
         for name in ["clean", "inline-clean"] {
             let synced = fs::metadata(bfs.join(name)).expect("exists");
@@ -138,7 +128,7 @@ fn real_cluster_state_of_format_8_is_read_written_and_synced() {
 
 #[test]
 fn real_cluster_state_of_format_9_is_read_written_and_synced() {
-    check_state(&fixture("../format-9"), |cluster, bfs| {
+    check_state(9, |cluster, bfs| {
         start_all(cluster, bfs);
         // The stored annex has this setting already, so the command records no second event.
         run(cluster.client_command("bbadm").args(["cluster", "rebalance", "stop"]));
@@ -151,7 +141,7 @@ fn real_cluster_state_of_format_9_is_read_written_and_synced() {
 
 #[test]
 fn real_cluster_state_of_format_10_is_read_written_and_synced() {
-    check_state(&fixture("../format-10"), |cluster, bfs| {
+    check_state(10, |cluster, bfs| {
         start_all(cluster, bfs);
         let client = cluster.client(60);
         assert_eq!(client.rmdir(b"/tree").expect_err("is a root").errno(), libc::EBUSY);
@@ -164,7 +154,7 @@ fn real_cluster_state_of_format_10_is_read_written_and_synced() {
 
 #[test]
 fn real_cluster_state_of_format_11_is_read_written_and_synced() {
-    check_state(&fixture("../format-11"), |cluster, bfs| {
+    check_state(11, |cluster, bfs| {
         start_all(cluster, bfs);
         let file = cluster.client(60).open(b"/shared", libc::O_RDONLY, 0).expect("opens");
         for region in 1..=6 {
@@ -178,7 +168,7 @@ fn real_cluster_state_of_format_11_is_read_written_and_synced() {
 
 #[test]
 fn real_cluster_state_of_format_12_is_read_written_and_synced() {
-    check_state(&fixture("../format-12"), |cluster, bfs| {
+    check_state(12, |cluster, bfs| {
         start_all(cluster, bfs);
         let rules = cluster.bbctl_ok(&["qos"]);
         assert!(rules.contains("default-job") && rules.contains("node slow"), "{rules}");
@@ -191,7 +181,7 @@ fn real_cluster_state_of_format_12_is_read_written_and_synced() {
 
 #[test]
 fn real_cluster_state_of_format_13_is_read_written_and_synced() {
-    check_state(&fixture("../format-13"), |cluster, bfs| {
+    check_state(13, |cluster, bfs| {
         let began = bb_testkit::clock::now();
         start_all(cluster, bfs);
         super::transfers::check(&cluster.addresses(), began);
@@ -200,7 +190,7 @@ fn real_cluster_state_of_format_13_is_read_written_and_synced() {
 
 #[test]
 fn real_cluster_state_of_format_15_is_read_written_and_synced() {
-    check_state(&fixture("../format-15"), |cluster, bfs| {
+    check_state(15, |cluster, bfs| {
         start_all(cluster, bfs);
         assert_eq!(sync_age(cluster), 600);
     });
@@ -208,7 +198,7 @@ fn real_cluster_state_of_format_15_is_read_written_and_synced() {
 
 #[test]
 fn real_cluster_state_of_format_16_is_read_written_and_synced() {
-    check_state(&fixture("../format-16"), |cluster, bfs| {
+    check_state(16, |cluster, bfs| {
         start_all(cluster, bfs);
         let output = cluster.bbctl(&["sync", "-r", "/moved"]);
         assert!(format!("{output:?}").contains("'/moved/forked': conflict"), "{output:?}");
@@ -224,7 +214,7 @@ fn real_cluster_state_of_format_16_is_read_written_and_synced() {
 
 #[test]
 fn real_cluster_state_of_format_17_is_read_written_and_synced() {
-    check_state(&fixture("../format-17"), |cluster, bfs| {
+    check_state(17, |cluster, bfs| {
         start_all(cluster, bfs);
         // This configuration has no domains, so each server leaves its stored one.
         cluster.wait("the servers leave their domains", 60, |status| status["domains"].is_null());
@@ -235,7 +225,7 @@ fn real_cluster_state_of_format_17_is_read_written_and_synced() {
 
 #[test]
 fn real_cluster_state_of_format_18_is_read_written_and_synced() {
-    check_state(&fixture("../format-18"), |cluster, bfs| {
+    check_state(18, |cluster, bfs| {
         start_all(cluster, bfs);
         cluster.bbctl_ok(&["sync", "-r", "/tree"]);
         assert!(fs::read(bfs.join("tree/linked")).expect("the file") == contents("new", 5_000));
@@ -248,7 +238,7 @@ fn real_cluster_state_of_format_18_is_read_written_and_synced() {
 
 #[test]
 fn real_cluster_state_of_format_19_is_read_written_and_synced() {
-    check_state(&fixture("../format-19"), |cluster, bfs| {
+    check_state(19, |cluster, bfs| {
         start_all(cluster, bfs);
         cluster.bbctl_ok(&["sync", "/fenced"]);
         assert!(fs::read(bfs.join("fenced")).expect("the file") == contents("/fenced", 70_000));
@@ -257,7 +247,7 @@ fn real_cluster_state_of_format_19_is_read_written_and_synced() {
 
 #[test]
 fn real_cluster_state_of_format_20_is_read_written_and_synced() {
-    check_state(&fixture("../format-20"), |cluster, _| {
+    check_state(20, |cluster, _| {
         // The third server is a former replica of the partitions that only the first one has.
         (1..3).for_each(|index| cluster.spawn(index));
         cluster.wait("a takeover", 60, |status| {
@@ -272,7 +262,7 @@ fn real_cluster_state_of_format_20_is_read_written_and_synced() {
 
 #[test]
 fn real_cluster_state_of_format_21_is_read_written_and_synced() {
-    check_state(&fixture("../format-21"), |cluster, bfs| {
+    check_state(21, |cluster, bfs| {
         start_all(cluster, bfs);
         // An upgraded cluster gets directory leases only from its administrator.
         assert_eq!(crate::membership::bbadm(cluster, "get directory-leases").1.trim(), "off");
@@ -295,7 +285,7 @@ fn real_cluster_state_of_format_21_is_read_written_and_synced() {
 
 #[test]
 fn real_cluster_state_of_format_22_is_read_written_and_synced() {
-    check_state(&fixture("../format-22"), |cluster, bfs| {
+    check_state(22, |cluster, bfs| {
         start_all(cluster, bfs);
         assert_eq!(crate::membership::bbadm(cluster, "get directory-leases").1.trim(), "on");
     });
@@ -308,7 +298,7 @@ fn sync_age(cluster: &TestCluster) -> serde_json::Value {
 
 #[test]
 fn real_cluster_state_of_format_14_is_read_written_and_synced() {
-    check_state(&fixture("../format-14"), |cluster, bfs| {
+    check_state(14, |cluster, bfs| {
         start_all(cluster, bfs);
         let client = cluster.client(60);
         assert_eq!(client.readdir(b"/tree/many").expect("lists").len(), 600);
@@ -354,46 +344,106 @@ fn start_and_migrate(cluster: &mut TestCluster, bfs: &Path) {
     assert_eq!((marker()[8], &marker()[16..32]), (2, &old_marker[16..32]));
 }
 
-/// Unpacks the state in `stored`, starts it with `start`, and uses it.
-fn check_state(stored: &Path, start: fn(&mut TestCluster, &Path)) {
+/// A stored cluster whose servers have not started. The fields are dropped in this order.
+struct Stored {
+    cluster: TestCluster,
+    bfs: Mount,
+    _directory: TempDir,
+}
+
+/// Returns `None` if this host cannot mount the backing file system.
+fn unpack_cluster(format: u32) -> Option<Stored> {
     let servers = [7401, 7402, 7403].map(|port| ServerSpec {
         address: Some(format!("127.0.0.1:{port}")),
         log: Store::File { bytes: 64 << 20 },
         ..server(1, 64)
     });
     let spec = ClusterSpec { status_timeout_seconds: 1, ..spec(servers.to_vec()) };
+    let stored = fixture(&format!("format-{format}"));
     let directory = temporary_directory();
     unpack(&stored.join("bfs.tar.xz"), directory.path());
-    let bfs = match Mount::isolated(&directory.path().join("bfs.img"), directory.path().join("bfs"))
-    {
-        Ok(mount) => mount,
-        Err(why) => return not_run(&format!("needs root and a loop device: {why}")),
-    };
+    let bfs = Mount::isolated(&directory.path().join("bfs.img"), directory.path().join("bfs"))
+        .inspect_err(|why| not_run(&format!("needs root and a loop device: {why}")))
+        .ok()?;
     let mut cluster = TestCluster::unformatted(ClusterSpec { bfs: Some(bfs.0.clone()), ..spec });
     unpack(&stored.join("servers.tar.xz"), cluster.directory());
     // The stored clusters had no authentication, and thus no key.
     cluster.set_auth(Auth::Munge).expect("creates a key");
-    start(&mut cluster, &bfs.0);
+    for config in cluster.servers.iter().map(bb_testkit::Server::config) {
+        let text = fs::read_to_string(&config).expect("read");
+        let text = match format {
+            6 => text.replace("buffers = 67108864", "buffers = '128MiB'"),
+            7 => text.replace("[node]", "[node]\nslice = 'a'"),
+            _ => text,
+        };
+        fs::write(config, text).expect("written");
+    }
+    Some(Stored { cluster, bfs, _directory: directory })
+}
 
-    // Every file has the residency that the old version reported, and its contents.
+/// Checks that every file has its recorded residency and its contents. Returns the paths and contents.
+fn check_files(cluster: &TestCluster, format: u32) -> Vec<(String, Vec<u8>)> {
     let client = cluster.client(60);
+    let list = fs::read_to_string(fixture(&format!("format-{format}/files.jsonl")));
     let mut files = Vec::new();
-    for line in fs::read_to_string(stored.join("files.jsonl")).expect("the list of files").lines() {
+    for line in list.expect("the list of files").lines() {
         let recorded: Value = serde_json::from_str(line).expect("JSON");
         let path = recorded["path"].as_str().expect("a path").to_owned();
-        let found = frag_stat(&cluster, &path);
+        let found = frag_stat(cluster, &path);
         for key in ["size", "dirty", "pending", "clean", "pinned", "conflict"] {
-            assert_eq!(found[key], recorded[key], "{key} of {path}");
+            assert_eq!(found[key], recorded[key], "{key} of {path} in format {format}");
         }
         let data = contents(&path, recorded["size"].as_u64().expect("a size"));
-        assert!(read(&client, &path) == data, "contents of {path}");
+        assert!(read(&client, &path) == data, "contents of {path} in format {format}");
         files.push((path, data));
     }
     assert_eq!(files.len(), 9);
     for path in ["/removed", "/before-rename"] {
         assert_eq!(client.stat(path.as_bytes()).expect_err(path).errno(), libc::ENOENT);
     }
+    files
+}
 
+/// Starts only two servers. They must enable the current format without the third.
+fn check_without_one_server(format: u32) {
+    let Some(mut stored) = unpack_cluster(format) else { return };
+    let cluster = &mut stored.cluster;
+    (0..2).for_each(|index| cluster.spawn(index));
+    cluster.wait("a takeover", 60, |status| {
+        status["raft"]["leader"].is_number()
+            && status["nodes"][2]["state"] == "down"
+            && status["partitions"]["down"] == 0
+    });
+    check_files(cluster, format);
+    let client = cluster.client(60);
+    let data = bytes(1, 100_000);
+    write(&client, "/new", &data).expect("writes");
+    assert!(read(&client, "/new") == data, "a new file in format {format}");
+}
+
+#[test]
+fn real_cluster_of_the_first_format_opens_without_one_server() {
+    check_without_one_server(1);
+}
+
+#[test]
+fn real_clusters_of_formats_2_to_11_open_without_one_server() {
+    (2..=11).for_each(check_without_one_server);
+}
+
+#[test]
+fn real_clusters_of_later_formats_open_without_one_server() {
+    (12..=*FORMATS.end()).for_each(check_without_one_server);
+}
+
+/// Unpacks the cluster of this format, starts it with `start`, and uses it.
+fn check_state(format: u32, start: fn(&mut TestCluster, &Path)) {
+    let Some(mut stored) = unpack_cluster(format) else { return };
+    let Stored { cluster, bfs, .. } = &mut stored;
+    start(cluster, &bfs.0);
+    let mut files = check_files(cluster, format);
+
+    let client = cluster.client(60);
     files.push(("/new".to_owned(), Vec::new()));
     for (seed, (path, data)) in (0..).zip(&mut files) {
         let patch = bytes(seed, 500);
@@ -413,7 +463,7 @@ fn check_state(stored: &Path, start: fn(&mut TestCluster, &Path)) {
 
     for (path, data) in &files {
         cluster.bbctl_ok(&["sync", path]);
-        assert_eq!(frag_stat(&cluster, path)["dirty"], 0, "{path}");
+        assert_eq!(frag_stat(cluster, path)["dirty"], 0, "{path}");
         assert!(fs::read(bfs.0.join(&path[1..])).expect("reads") == *data, "{path} on the BFS");
     }
 }

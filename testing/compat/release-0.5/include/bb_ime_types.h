@@ -1,12 +1,10 @@
-/*
- * What ime_native.h and im_client_native2.h have in common.
+/* Definitions shared by ime_native.h and im_client_native2.h.
  *
- * SPDX-License-Identifier: Apache-2.0 OR MIT
- */
+ * SPDX-License-Identifier: Apache-2.0 OR MIT */
 #ifndef BB_IME_TYPES_H
 #define BB_IME_TYPES_H
 
-/* Programs rely on these coming with the header. */
+/* Existing programs rely on this header including these. */
 #include <stdbool.h>
 #include <stdint.h>
 #include <stdio.h>
@@ -17,36 +15,38 @@
 #include <sys/uio.h>
 #include <unistd.h>
 
-/* Functions that are here: 120 version; 130 statvfs, mkdir, rmdir; 132 mknod, sync. */
+/* The API level: 120 added version; 130 statvfs, mkdir and rmdir; 132 mknod and sync. */
 #define IME_NATIVE_API_VERSION 132
 
-/* A path of the backing file system: the prefix, then an absolute path or one below its mount point. */
+/* The path prefix. It is followed by an absolute path on the backing file system, or by a path
+ * relative to its mount point. */
 #define DEFAULT_IME_FILE_PREFIX "ime://"
 #define DEFAULT_IME_FILE_PREFIX_LEN (sizeof(DEFAULT_IME_FILE_PREFIX) - 1)
 #define DEFAULT_IME_PREFIX_NO_FWD_SLASH "ime:"
 #define IME_FILE_PREFIX_LEN_NO_FWD_SLASH (sizeof(DEFAULT_IME_PREFIX_NO_FWD_SLASH) - 1)
 
-/* Elements of a vector. */
+/* Maximum number of elements in an I/O vector. */
 #define IME_IOV_MAX 1024
 
-/* Numbers for config_ctl. */
+/* The ratio types of config_ctl. */
 #define BB_RATIO_SYNC 0
 #define BB_RATIO_PURGE 1
 
-/* The one or two arguments of bfs_sync; without the second it does not block. */
+/* Supplies the default second argument of bfs_sync, which is not to block. */
 #define BB_IME_FIRST_TWO(fd, blocking, ...) (fd), (blocking)
 
-/* A request with a callback. */
+/* An asynchronous request. */
 struct ime_aiocb {
     int fd;
     int iovcnt;
     uint32_t flags; /* ignored */
     const struct iovec *iov;
     off_t file_offset;
-    /* err is 0 or an error number; bytes is valid with an err of 0. Called once, from any thread,
-     * possibly before the submission has returned. The control block is the caller's again. */
+    /* Called exactly once, from any thread, possibly before the submitting call has returned.
+     * err is 0 or an errno, and bytes is valid if err is 0. The callback may reuse or free the
+     * control block. */
     void (*complete_cb)(struct ime_aiocb *aiocb, int err, ssize_t bytes);
-    intptr_t user_context; /* the caller's; never looked at */
+    intptr_t user_context; /* for the caller; never read by the library */
 };
 
 #endif

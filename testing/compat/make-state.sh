@@ -1,5 +1,5 @@
 #!/bin/sh
-# Writes servers.tar.xz, bfs.tar.xz and files.jsonl with the programs of c3f7d93. Needs root.
+# Writes servers.tar.xz, bfs.tar.xz and files.jsonl with the given programs. Needs root.
 # Usage: make-state.sh PROGRAMS OUTPUT_DIRECTORY
 set -eu
 

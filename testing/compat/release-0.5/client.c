@@ -1,5 +1,5 @@
 /*
- * Calls every function that the headers of c3f7d93 declare.
+ * Calls every function that the headers of release 0.5 declare.
  * Usage: client ime://EMPTY_DIRECTORY
  */
 #define BB_IME_NO_MACROS

@@ -1,6 +1,6 @@
 /*
  * The native API under its newer names: ime_native_*.
- * See ime-native-api(3) and docs/c-api.md.
+ * See ime-native-api(3) and docs/reference/c-api.md.
  *
  * SPDX-License-Identifier: Apache-2.0 OR MIT
  */
@@ -8,22 +8,25 @@
 #define IME_NATIVE_H
 
 #include "bb_ime_types.h"
+/* Programs that include only this header also call the functions by their older names. */
+#include "im_client_native2.h"
 
 #ifdef __cplusplus
 extern "C" {
 #endif
 
-/* Reads the settings. Connecting waits for the first path that needs it. May be called again, from any
- * thread, in a child, and after finalize. */
+/* Reads the settings. The library connects when a path first needs it. May be called repeatedly,
+ * from any thread, in a child process, and after finalize. */
 void ime_native_init(void);
-/* Writes back everything; ends the session where no file is open. Returns the error of descriptors
- * that were closed without waiting (async_fd), and of what else could not be written. */
+/* Writes back all buffered data, and ends the session if no file is open. Reports write-back
+ * errors, including those of descriptors that were closed asynchronously (async_fd). */
 int ime_native_finalize(void);
-/* A static string. */
+/* Returns the version as a static string. */
 const char *ime_native_version(void);
 
-/* As their counterparts of POSIX, on paths and descriptors of the buffer; anything else goes to the
- * kernel as it is. Transfers are never short, except at the end of the file. */
+/* These behave like their POSIX counterparts on paths and descriptors of the buffer. All other
+ * paths and descriptors are passed to the kernel unchanged. Transfers are never short, except at
+ * the end of the file. */
 int ime_native_open(const char *path, int flags, mode_t mode);
 int ime_native_close(int fd);
 int ime_native_access(const char *path, int mode);
@@ -42,36 +45,41 @@ ssize_t ime_native_pwritev(int fd, const struct iovec *iov, int iovcnt, off_t of
 int ime_native_ftruncate(int fd, off_t len);
 off_t ime_native_lseek(int fd, off_t offset, int whence);
 int ime_native_dup2(int oldfd, int newfd);
-/* Brings what was written to the servers, not to the backing file system. */
+/* Makes written data durable on the servers. It does not sync to the backing file system. */
 int ime_native_fsync(int fd);
-/* The same for all open files; the argument is ignored. */
+/* Like fsync, for all open files. The argument is ignored. */
 int ime_native_sync(int fd);
 
-/* Starts a request. 0: its callback comes, once. -1 with errno: it does not. */
+/* Starts an asynchronous request. On success, returns 0 and calls the callback exactly once. On
+ * failure, returns -1, sets errno, and does not call the callback. */
 int ime_native_aio_read(struct ime_aiocb *aiocb);
 int ime_native_aio_write(struct ime_aiocb *aiocb);
 
-/* Data to the backing file system, kept in the buffer. Also with one argument: does not block. */
+/* Syncs the file's data to the backing file system, and keeps it in the buffer. If called with
+ * one argument, it does not block. */
 int ime_native_bfs_sync(int fd, bool blocking);
 #ifndef BB_IME_NO_MACROS
 #define ime_native_bfs_sync(...) (ime_native_bfs_sync)(BB_IME_FIRST_TWO(__VA_ARGS__, 0, 0))
 #endif
-/* Data from the backing file system; clean data that is here already goes first, unless it is kept. */
+/* Loads the file from the backing file system. Clean data that is already in the buffer is
+ * purged first, unless keep_clean is set. */
 int ime_native_prestage(int fd, bool keep_clean);
 int ime_native_prestage_blocking(int fd, bool keep_clean);
-/* Drops data from the buffer: what was never synchronized is lost, unless clean_data_only is set. */
+/* Drops the file's data from the buffer. Data that was never synced is lost, unless
+ * clean_data_only is set. */
 int ime_native_data_release(int fd, int clean_data_only);
-/* Bytes by state; null pointers are left out. */
+/* Reports the file's bytes by state. Null pointers are skipped. */
 int ime_native_frag_fstat(int fd, size_t *dirty, size_t *syncing, size_t *clean, size_t *deletable);
 ssize_t ime_native_get_ime_fsize(int fd);
-/* Exempts the file from automatic synchronization and purging, or ends that. */
+/* Exempts the file from automatic sync and purge, or allows them again. */
 int ime_native_sync_ctl(int fd, int disable_auto_sync);
-/* close does not wait any more, or waits again. */
+/* Turns asynchronous close on or off for the descriptor. */
 int ime_native_async_fd(int fd, int on);
-/* Sets the ratio of BB_RATIO_SYNC or BB_RATIO_PURGE, in percent. */
+/* Sets the ratio BB_RATIO_SYNC or BB_RATIO_PURGE, in percent. */
 int ime_native_config_ctl(int ratio, uint32_t type);
 
-/* True for a path below the mount of the buffer; out, of PATH_MAX bytes, gets the path below it. */
+/* Returns true if the path is under the buffer's mount point, and stores the path relative to
+ * that mount point in out, which must hold PATH_MAX bytes. */
 bool ime_native_is_fuse_path_and_convert(const char *path, char *out);
 
 #ifdef __cplusplus
