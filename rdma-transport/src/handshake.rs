@@ -21,22 +21,14 @@ use crate::encryption::{
 };
 use crate::link::{Frame, Lane, Limits, Link, LinkError};
 
-/// Oldest protocol version that this build supports.
-pub const VERSION_MIN: u32 = 3;
+/// Oldest protocol version that this build supports, that of release 0.5.
+pub const VERSION_MIN: u32 = 21;
 /// Newest protocol version that this build supports.
 pub const VERSION_MAX: u32 = 22;
 /// The first protocol version whose servers encrypt by default.
 const VERSION_ENCRYPTED: u32 = 22;
-/// Oldest protocol version between servers. An older server cannot apply this one's records.
-const SERVER_VERSION_MIN: u32 = 7;
-
-/// Oldest protocol version for a connection that a process with this role opens.
-const fn version_min(role: Role) -> u32 {
-    match role {
-        Role::Server => SERVER_VERSION_MIN,
-        Role::Client => VERSION_MIN,
-    }
-}
+/// The remedy for peers without a common protocol version.
+const VERSION_REMEDY: &str = "clients and servers need Burstbay release 0.5 or later";
 
 // A kind from a version above `VERSION_MAX` could never be sent.
 const _: () = {
@@ -229,7 +221,7 @@ pub(crate) async fn initiate(
     let mut cluster = Vec::new();
     let none = Received { bytes: &[], method: &method, cluster: &cluster, role };
     let (Step::Continue(first) | Step::Done(first)) = exchange.step(none).await?;
-    let request = hello(identity, (version_min(identity.role), VERSION_MAX), first, 0);
+    let request = hello(identity, (VERSION_MIN, VERSION_MAX), first, 0);
     let policy = Policy::of(&*identity.auth);
     let request = meta::encode(&Hello { is_admin, encrypts: policy.offers(), ..request });
     link.send.send(vec![frame(Kind::Hello, 0, lane, request.clone())?]).await?;
@@ -307,7 +299,7 @@ fn check_reply(reply: &Hello, identity: &Identity) -> Result<(), HandshakeError>
     if !(VERSION_MIN..=VERSION_MAX).contains(&reply.version_max) {
         return Err(rejected(format!(
             "the server chose protocol version {}, but this program supports {VERSION_MIN} to \
-             {VERSION_MAX}; install matching Burstbay releases",
+             {VERSION_MAX}; {VERSION_REMEDY}",
             reply.version_max
         )));
     }
@@ -458,11 +450,10 @@ pub(crate) async fn respond<T>(
 
 fn check_request(request: &Hello, role: Role, identity: &Identity) -> Result<u32, String> {
     let version = request.version_max.min(VERSION_MAX);
-    let oldest = version_min(role);
-    if version < oldest || version < request.version_min {
+    if version < VERSION_MIN || version < request.version_min {
         return Err(format!(
-            "the server supports protocol versions {oldest} to {VERSION_MAX}, but the \
-             connecting side offers {} to {}; install matching Burstbay releases",
+            "the server supports protocol versions {VERSION_MIN} to {VERSION_MAX}, but the \
+             connecting side offers {} to {}; {VERSION_REMEDY}",
             request.version_min, request.version_max
         ));
     }

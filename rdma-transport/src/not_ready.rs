@@ -11,8 +11,6 @@ use futures_util::{StreamExt, stream};
 
 use crate::link::{Frame, Limits, Link, LinkError, Listener};
 
-/// An older peer may take any refusal as final, so its connection is only closed.
-const RETRYING_VERSION: u32 = 9;
 /// Further connections wait in the listener's backlog.
 const CONNECTIONS_MAX: usize = 256;
 /// How long a peer may take to send its Hello.
@@ -42,10 +40,7 @@ pub async fn refuse_connections(rt: &Rt, listener: Box<dyn Listener>, reason: &d
 }
 
 async fn refuse(link: &mut Link, reason: &dyn Fn() -> String) -> Result<(), LinkError> {
-    let (hello, body) = link.recv.head(Limits::HANDSHAKE).await?;
-    if !meta::decode::<meta::Hello>(&body).is_ok_and(|peer| peer.version_max >= RETRYING_VERSION) {
-        return Ok(());
-    }
+    let (hello, _) = link.recv.head(Limits::HANDSHAKE).await?;
     let mut header = Header::request(Kind::Hello, hello.class);
     header.flags = FLAG_REPLY | FLAG_ERROR;
     let body = meta::encode(&Failure::new(Code::Busy, reason()));

@@ -155,7 +155,7 @@ pub(crate) async fn serve(
 
 impl Connection {
     /// Waits until the connection is evicted or idle, and asks the client to close it. The client
-    /// knows when no request is in transit, so none is lost. An older client ignores the notice.
+    /// knows when no request is in transit, so none is lost.
     async fn close_when_due(self: Rc<Self>, mut eviction: Eviction) {
         let (rt, config) = (&self.server.rt, &self.server.config);
         if let Some(limit) = config.connections.limits.idle_timeout {

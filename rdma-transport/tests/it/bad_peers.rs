@@ -74,22 +74,26 @@ fn handshake_picks_newest_common_version_or_rejects() {
         link.send.send(vec![hello(|h| h.version_max = 99)]).await.unwrap();
         let (_, body) = link.recv.head(Limits::HANDSHAKE).await.unwrap();
         assert_eq!(meta::decode::<Hello>(&body).unwrap().version_max, VERSION_MAX);
-        let mut old_client = raw(&rt, &net).await;
-        old_client.send.send(vec![hello(|h| h.version_max = 3)]).await.unwrap();
-        let (_, body) = old_client.recv.head(Limits::HANDSHAKE).await.unwrap();
-        assert_eq!(meta::decode::<Hello>(&body).unwrap().version_max, 3);
         // Role 1 is a client, and role 2 a server.
-        for (role, min, max) in [(1, VERSION_MAX + 1, 99), (1, 0, VERSION_MIN - 1), (2, 3, 3)] {
+        for role in [1, 2] {
+            let offer =
+                |min, max| hello(|h| (h.role, h.version_min, h.version_max) = (role, min, max));
             let mut link = raw(&rt, &net).await;
-            let foreign = hello(|h| (h.role, h.version_min, h.version_max) = (role, min, max));
-            link.send.send(vec![foreign]).await.unwrap();
+            link.send.send(vec![offer(3, 21)]).await.unwrap();
             let (header, body) = link.recv.head(Limits::HANDSHAKE).await.unwrap();
-            assert_eq!(header.flags, FLAG_REPLY | FLAG_ERROR);
-            let failure: Failure = meta::decode(&body).unwrap();
-            assert!(failure.detail.contains("version"), "{failure}");
-            assert!(matches!(link.recv.head(Limits::HANDSHAKE).await, Err(LinkError::Closed)));
+            assert_eq!(header.flags, FLAG_REPLY);
+            assert_eq!(meta::decode::<Hello>(&body).unwrap().version_max, 21);
+            for (min, max) in [(3, 20), (VERSION_MAX + 1, 99)] {
+                let mut link = raw(&rt, &net).await;
+                link.send.send(vec![offer(min, max)]).await.unwrap();
+                let (header, body) = link.recv.head(Limits::HANDSHAKE).await.unwrap();
+                assert_eq!(header.flags, FLAG_REPLY | FLAG_ERROR);
+                let failure: Failure = meta::decode(&body).unwrap();
+                assert!(failure.detail.contains("release 0.5 or later"), "{failure}");
+                assert!(matches!(link.recv.head(Limits::HANDSHAKE).await, Err(LinkError::Closed)));
+            }
         }
-        assert_eq!(server.stats().bad_peers, 3);
+        assert_eq!(server.stats().bad_peers, 4);
     });
 }
 
