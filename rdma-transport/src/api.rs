@@ -84,9 +84,6 @@ pub struct LoadReport {
     pub free_mib: u32,
 }
 
-/// Former name of [`LoadReport`].
-pub type Vitals = LoadReport;
-
 /// A successful reply, as the caller receives it.
 #[derive(Debug)]
 pub struct CallReply {
@@ -97,9 +94,6 @@ pub struct CallReply {
     /// The server's load report.
     pub vitals: LoadReport,
 }
-
-/// Former name of [`CallReply`].
-pub type Answer = CallReply;
 
 /// Why a call failed.
 #[derive(Debug, Clone, thiserror::Error)]

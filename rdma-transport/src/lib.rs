@@ -52,6 +52,6 @@ pub use system::SystemNetwork;
 pub use tcp::{Socket, Tcp};
 
 pub use api::{
-    Address, Answer, CallError, CallFuture, CallReply, Caller, HandleFuture, Incoming, LoadReport,
-    Outgoing, Peer, Presence, Response, Role, Service, ServiceReply, ServiceReplyFuture, Vitals,
+    Address, CallError, CallFuture, CallReply, Caller, HandleFuture, Incoming, LoadReport,
+    Outgoing, Peer, Presence, Response, Role, Service, ServiceReply, ServiceReplyFuture,
 };

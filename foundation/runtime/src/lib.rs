@@ -6,7 +6,6 @@
 
 mod backoff;
 mod buf;
-mod compat;
 pub mod cores;
 mod destination;
 mod driver;

@@ -499,9 +499,6 @@ pub struct BfsHandle {
     pub birth_ns: i64,
 }
 
-/// Former name of [`BfsHandle`].
-pub type Binding = BfsHandle;
-
 /// The BFS stamp: a file's size and mtime as last seen on the backing file system. Used to detect
 /// out-of-band changes.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
