@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bb_cluster::{ClusterMap, NodeEntry, NodeState};
 use bb_proto::Kind;
-use bb_proto::accounting::{AccountingQuery, AccountingReply, UsagePage};
+use bb_proto::accounting::{AccountingQuery, AccountingReply};
 use futures_util::future::join_all;
 
 use crate::cluster::observe::Observer;
@@ -29,29 +29,11 @@ impl Observer {
         query: &AccountingQuery,
         timeout: Duration,
     ) -> Vec<NodeUsage> {
-        let all = self.usage_in_detail(map, query, timeout).await;
-        all.into_iter().map(|(usage, _)| usage).collect()
-    }
-
-    /// Like [`Self::usage`]. Each node's usage comes with its last page, without the rows.
-    #[doc(hidden)]
-    pub async fn usage_in_detail(
-        &self,
-        map: &ClusterMap,
-        query: &AccountingQuery,
-        timeout: Duration,
-    ) -> Vec<(NodeUsage, UsagePage)> {
         let has_served =
             |node: &&NodeEntry| !node.has_left() && node.state != NodeState::Joining as i32;
         join_all(map.nodes.iter().filter(has_served).map(async |node| {
-            let mut last = UsagePage::default();
-            let reply =
-                self.usage_of(&node.address, query.clone(), timeout).await.map(|mut all| {
-                    let rows = std::mem::take(&mut all.rows);
-                    last = all.clone();
-                    AccountingReply { rows, ..all.into() }
-                });
-            (NodeUsage { node: node.id, has_restarted: node.incarnation > 1, reply }, last)
+            let reply = self.usage_of(&node.address, query.clone(), timeout).await;
+            NodeUsage { node: node.id, has_restarted: node.incarnation > 1, reply }
         }))
         .await
     }
@@ -61,14 +43,15 @@ impl Observer {
         address: &str,
         mut query: AccountingQuery,
         timeout: Duration,
-    ) -> Result<UsagePage> {
+    ) -> Result<AccountingReply> {
         let mut rows = Vec::new();
         loop {
-            let page: UsagePage = self.request(address, Kind::Accounting, &query, timeout).await?;
+            let page: AccountingReply =
+                self.request(address, Kind::Accounting, &query, timeout).await?;
             let last = page.rows.last().map(|row| row.account.clone());
             rows.extend(page.rows);
             if !page.more || last <= query.after {
-                return Ok(UsagePage { rows, more: false, ..page });
+                return Ok(AccountingReply { rows, more: false, ..page });
             }
             query.after = last;
         }

@@ -25,8 +25,6 @@ const SERVER_WAIT: Duration = Duration::from_secs(90);
 #[non_exhaustive]
 pub struct StrandedListing {
     /// The stranded files, ordered by path. Among files with the same path, the newest is first.
-    pub files: Vec<StrandedFile>,
-    /// The same files with their owners, in the same order.
     pub stranded: Vec<RecoverableFile>,
     /// The files that were replaced, deleted or emptied within the last ten minutes, and whose data
     /// the buffer still has. They are ordered in the same way.
@@ -91,7 +89,6 @@ impl Client {
                 (&a.path, b.mtime_ns, a.fid()).cmp(&(&b.path, a.mtime_ns, b.fid()))
             });
         }
-        listing.files = listing.stranded.iter().map(|stranded| stranded.file.clone()).collect();
         Ok(listing)
     }
 

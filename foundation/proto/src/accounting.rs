@@ -200,6 +200,7 @@ pub struct AccountingReply {
     #[prost(bool, tag = "2")]
     pub more: bool,
     /// How long the server has been counting, in milliseconds. A restart empties its tables.
+    /// It is `u64::MAX` for rows that outlast a restart.
     #[prost(uint64, tag = "3")]
     pub uptime_ms: u64,
     /// One entry for each user that the caller may see and that has lost rows of this table.
@@ -208,39 +209,12 @@ pub struct AccountingReply {
     /// True if the caller may see only its own rows.
     #[prost(bool, tag = "5")]
     pub is_restricted: bool,
-}
-
-/// The encoding of [`AccountingReply`], with later fields. The client library exports that type, so
-/// it cannot grow.
-#[derive(Clone, PartialEq, Eq, Message)]
-pub struct UsagePage {
-    /// See [`AccountingReply::rows`].
-    #[prost(message, repeated, tag = "1")]
-    pub rows: Vec<Row>,
-    /// See [`AccountingReply::more`].
-    #[prost(bool, tag = "2")]
-    pub more: bool,
-    /// See [`AccountingReply::uptime_ms`]. It is `u64::MAX` for rows that outlast a restart.
-    #[prost(uint64, tag = "3")]
-    pub uptime_ms: u64,
-    /// See [`AccountingReply::evictions`].
-    #[prost(message, repeated, tag = "4")]
-    pub evictions: Vec<Eviction>,
-    /// See [`AccountingReply::is_restricted`].
-    #[prost(bool, tag = "5")]
-    pub is_restricted: bool,
     /// The partitions whose rows are included, in order.
     #[prost(uint32, repeated, tag = "6")]
     pub partitions: Vec<u32>,
     /// For a query of one job: its waits for limits. Each page has all.
     #[prost(message, repeated, tag = "7")]
     pub throttled: Vec<crate::qos::Throttled>,
-}
-
-impl From<UsagePage> for AccountingReply {
-    fn from(UsagePage { rows, more, uptime_ms, evictions, is_restricted, .. }: UsagePage) -> Self {
-        Self { rows, more, uptime_ms, evictions, is_restricted }
-    }
 }
 
 /// Sorts rows by account, and adds up those of the same account.

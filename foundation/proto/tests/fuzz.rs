@@ -201,7 +201,6 @@ const MESSAGES: &[fn(&[u8]) -> bool] = &[
     round_trips::<meta::FileOpen>,
     round_trips::<meta::FileSize>,
     round_trips::<meta::FileState>,
-    round_trips::<meta::FileCheckReply>,
     round_trips::<meta::FileStat>,
     round_trips::<meta::FileRegions>,
     round_trips::<meta::FileTimes>,

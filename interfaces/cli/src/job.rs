@@ -22,7 +22,7 @@ use crate::admin::{first_reply, observe_as};
 use crate::connection::{Connection, ConnectionArgs};
 use crate::error::CommandError;
 use crate::output::{bytes, line};
-use crate::usage::{ClusterUsage, REPORT_DELAY, TIMEOUT, has_all_partitions};
+use crate::usage::{ClusterUsage, REPORT_DELAY, TIMEOUT};
 use crate::{FAILED, report};
 
 const STEPS: Table<8> = Table([
@@ -115,16 +115,18 @@ async fn stats(rt: &Rt, observer: &Observer, connection: &Connection, what: &Sta
     }
     let query = AccountingQuery { job: Some(what.job.clone()), ..AccountingQuery::default() };
     let deadline = rt.now() + FAILOVER_WAIT.min(Duration::from_secs(connection.timeout));
-    let (usage, pages, lacks_partitions) = loop {
-        let (usage, pages) = ClusterUsage::fetch_in_detail(observer, &map, &query).await;
-        let is_replicated = pages.iter().any(|page| page.uptime_ms == u64::MAX);
-        let lacks_partitions = is_replicated && !has_all_partitions(&map, pages.iter());
+    let (usage, lacks_partitions) = loop {
+        let usage =
+            ClusterUsage::fetch(observer, &map, &query).await.without_needless_failures(&map);
+        let is_replicated = usage.replies().any(|(_, reply)| reply.uptime_ms == u64::MAX);
+        let lacks_partitions = is_replicated && !usage.has_all_partitions(&map);
         if !lacks_partitions || rt.now() >= deadline {
-            break (usage, pages, lacks_partitions);
+            break (usage, lacks_partitions);
         }
         rt.sleep(Duration::from_millis(250)).await;
     };
-    let mut waits = Throttled::sum(pages.into_iter().flat_map(|page| page.throttled).collect());
+    let mut waits =
+        Throttled::sum(usage.replies().flat_map(|(_, reply)| reply.throttled.clone()).collect());
     waits.retain(|wait| what.step.is_none() && what.uid.is_none_or(|uid| uid == wait.uid));
     let mut rows = sum_rows(usage.rows().map(|(_, row)| row.clone()));
     let has_merged = rows.iter().any(|row| row.account.step == Some(MERGED_STEPS));

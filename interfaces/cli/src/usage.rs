@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bb_client::{ClusterMap, NodeUsage, Observer};
 use bb_proto::Code;
-use bb_proto::accounting::{AccountingQuery, AccountingReply, Row, UsagePage};
+use bb_proto::accounting::{AccountingQuery, AccountingReply, Row};
 
 use crate::output::{client_error, line};
 
@@ -12,16 +12,6 @@ use crate::output::{client_error, line};
 pub const REPORT_DELAY: Duration = Duration::from_millis(1_300);
 /// How long to wait for a page. The server replies from memory.
 pub const TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Whether the pages count each partition exactly once.
-pub fn has_all_partitions<'a>(
-    map: &ClusterMap,
-    pages: impl Iterator<Item = &'a UsagePage>,
-) -> bool {
-    let mut counted: Vec<u32> = pages.flat_map(|page| page.partitions.clone()).collect();
-    counted.sort_unstable();
-    counted.into_iter().eq(0..map.partition_count())
-}
 
 /// The replies of all nodes to one query.
 pub struct ClusterUsage(pub Vec<NodeUsage>);
@@ -32,19 +22,21 @@ impl ClusterUsage {
         Self(observer.usage(map, query, TIMEOUT).await)
     }
 
-    /// Like [`Self::fetch`], with the details of each node's reply. If the nodes that reply have
-    /// all partitions, the others are left out, because no rows are missing.
-    pub async fn fetch_in_detail(
-        observer: &Observer,
-        map: &ClusterMap,
-        query: &AccountingQuery,
-    ) -> (Self, Vec<UsagePage>) {
-        let mut all = observer.usage_in_detail(map, query, TIMEOUT).await;
-        if has_all_partitions(map, all.iter().map(|(_, page)| page)) {
-            all.retain(|(usage, _)| usage.reply.is_ok());
+    /// Whether the replies count each partition exactly once.
+    pub fn has_all_partitions(&self, map: &ClusterMap) -> bool {
+        let mut counted: Vec<u32> =
+            self.replies().flat_map(|(_, reply)| reply.partitions.clone()).collect();
+        counted.sort_unstable();
+        counted.into_iter().eq(0..map.partition_count())
+    }
+
+    /// Leaves out the nodes that have not replied if the others have all partitions, because no
+    /// rows are missing then.
+    pub fn without_needless_failures(mut self, map: &ClusterMap) -> Self {
+        if self.has_all_partitions(map) {
+            self.0.retain(|usage| usage.reply.is_ok());
         }
-        let (nodes, pages) = all.into_iter().unzip();
-        (Self(nodes), pages)
+        self
     }
 
     /// The nodes that have replied, by id.

@@ -6,7 +6,7 @@ use bb_mutants::Mutant;
 use bb_partition::Partition;
 use bb_partition::file::FileChange;
 use bb_partition::file::record::FileRecord;
-use bb_proto::meta::{Attributes, BfsStamp, FileCheck, FileCheckReply, FileState};
+use bb_proto::meta::{Attributes, BfsStamp, FileCheck, FileState};
 use bb_proto::{Code, Failure, Fid, Tick};
 
 use super::context::to_failure;
@@ -32,7 +32,7 @@ impl FileService {
         &self,
         partition: &Rc<Partition>,
         request: &FileCheck,
-    ) -> Result<FileCheckReply, Failure> {
+    ) -> Result<FileState, Failure> {
         let fid = Fid::from(request.fid);
         if self.records.is_quarantined(partition, fid) {
             Box::pin(self.records.await_creator(partition, fid, request.stamp)).await;
@@ -52,7 +52,7 @@ impl FileService {
             let counts = self.records.count(fid, &record).await.ok();
             state.bytes = counts.filter(|_| self.records.live_record(partition, fid).is_some());
         }
-        Ok(FileCheckReply { state, kept_ctime_ns, may_be_deleted })
+        Ok(FileState { kept_ctime_ns, may_be_deleted, ..state })
     }
 
     /// Serves a stat. The record's size and mtime replace those on the BFS, so they must first be

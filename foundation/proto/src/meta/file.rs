@@ -255,7 +255,7 @@ pub struct FileSize {
     pub ends_holder: u64,
 }
 
-/// State of a file. Tags 24 and 25 belong to [`FileCheckReply`](super::FileCheckReply).
+/// State of a file.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct FileState {
     /// Size in bytes, including dirty data.
@@ -307,6 +307,15 @@ pub struct FileState {
     /// the cluster has only the default slice.
     #[prost(string, repeated, tag = "15")]
     pub slices: Vec<String>,
+    /// In the reply to `FileCheck`: the ctime to show, if only syncs have changed the one on the
+    /// backing file system.
+    #[prost(int64, optional, tag = "24")]
+    pub kept_ctime_ns: Option<i64>,
+    /// In the reply to `FileCheck`: the file may have been deleted since its lookup, and its record
+    /// dropped. The size and times from the backing file system are then valid only if the name
+    /// still refers to the file.
+    #[prost(bool, tag = "25")]
+    pub may_be_deleted: bool,
 }
 
 /// The reply to `RegionSlices`.
@@ -450,4 +459,20 @@ pub struct FileDrop {
     /// True if the sender has evidence that it removed the file's last link.
     #[prost(bool, tag = "3")]
     pub last_link: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_state_keeps_the_tags_of_the_reply_to_a_check() {
+        let state = FileState {
+            size: 7,
+            kept_ctime_ns: Some(9),
+            may_be_deleted: true,
+            ..FileState::default()
+        };
+        assert_eq!(state.encode_to_vec(), [0x08, 7, 0xC0, 0x01, 9, 0xC8, 0x01, 1]);
+    }
 }

@@ -108,6 +108,8 @@ impl Records {
             open: self.opens.is_open(fid, self.ctx.rt.now()),
             run_ends: record.run_ends(),
             slices: Vec::new(),
+            kept_ctime_ns: None,
+            may_be_deleted: false,
         };
         self.restrict(fid, record, state)
     }

@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bb_proto::accounting::{
-    Account, AccountingQuery, Eviction, HOST_BYTES_MAX, JOB_BYTES_MAX, PAGE_ROWS, Row, Usage,
-    UsageDelta, UsagePage, clipped, sum_rows,
+    Account, AccountingQuery, AccountingReply, Eviction, HOST_BYTES_MAX, JOB_BYTES_MAX, PAGE_ROWS,
+    Row, Usage, UsageDelta, clipped, sum_rows,
 };
 use bb_proto::activity::{AccountActivity, Counters};
 use bb_proto::meta::{SessionOpen, decode, encode};
@@ -190,10 +190,10 @@ impl Ledger {
             let (shared, query) = (&self.shared, &query);
             let uid = authorize::visible_user(shared, &request.peer).await?;
             let (now, mut rows) = (millis(self.rt.now()), BTreeMap::new());
-            let mut page = UsagePage {
+            let mut page = AccountingReply {
                 uptime_ms: now.abs_diff(millis(self.started)),
                 is_restricted: uid.is_some(),
-                ..UsagePage::default()
+                ..AccountingReply::default()
             };
             if query.by_host {
                 let which = Selection { query, uid, keep_from: Millis::MIN, now };
@@ -226,7 +226,7 @@ fn mutation(session: SessionId, record: UsageRecord) -> Mutation {
 
 /// Adds a table to a page. `rows` keeps the lowest accounts: one more than fit.
 fn add_table(
-    page: &mut UsagePage,
+    page: &mut AccountingReply,
     rows: &mut BTreeMap<Account, Usage>,
     table: &Table,
     which: Selection<'_>,
@@ -244,8 +244,8 @@ fn add_table(
 }
 
 /// Combines the shards' pages. Each has its lowest accounts, so the lowest of all are complete.
-pub fn merge(all: Vec<UsagePage>) -> UsagePage {
-    let mut sum = UsagePage::default();
+pub fn merge(all: Vec<AccountingReply>) -> AccountingReply {
+    let mut sum = AccountingReply::default();
     let mut evictions = BTreeMap::new();
     for one in all {
         sum.rows.extend(one.rows);
@@ -266,7 +266,7 @@ pub fn merge(all: Vec<UsagePage>) -> UsagePage {
     sum.more |= sum.rows.len() > PAGE_ROWS;
     sum.rows.truncate(PAGE_ROWS);
     let evictions = evictions.into_iter().map(|(uid, last_age_ms)| Eviction { uid, last_age_ms });
-    UsagePage { evictions: evictions.take(ROWS_MAX).collect(), ..sum }
+    AccountingReply { evictions: evictions.take(ROWS_MAX).collect(), ..sum }
 }
 
 #[cfg(test)]

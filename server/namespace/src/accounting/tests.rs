@@ -55,7 +55,7 @@ fn merged_pages_add_up_every_row() {
         let uids = (after + 1..=3_000).filter(|uid| uid % shard == 0);
         let mut all = uids.flat_map(|uid| report(1, uid, "j").rows);
         let rows = all.by_ref().take(PAGE_ROWS).collect();
-        UsagePage { rows, more: all.next().is_some(), ..UsagePage::default() }
+        AccountingReply { rows, more: all.next().is_some(), ..AccountingReply::default() }
     };
     let (mut after, mut more, mut bytes) = (0, true, 0);
     while more {

@@ -9,8 +9,8 @@ use bb_files::ctime::status_of;
 use bb_files::fid_of;
 use bb_partition::file::record::reported_mtime;
 use bb_proto::meta::{
-    Attributes, BfsHandle, BfsStamp, FileCheck, FileCheckReply, FileState, FoundEntry,
-    LOOKUP_NAMES_MAX, Namespace as Request, NamespaceReply, OpLookupNames,
+    Attributes, BfsHandle, BfsStamp, FileCheck, FileState, FoundEntry, LOOKUP_NAMES_MAX,
+    Namespace as Request, NamespaceReply, OpLookupNames,
 };
 use bb_proto::{Code, Failure, Kind};
 use futures_util::stream::{self, StreamExt};
@@ -40,8 +40,11 @@ impl WriteThrough {
         if !is_regular(&attributes) {
             return Ok((attributes, None));
         }
-        let FileCheckReply { state, kept_ctime_ns, may_be_deleted } =
+        let mut state =
             self.check_file(request, &found.bfs_handle, &found.attributes, count_bytes).await?;
+        // The state goes on to the client, which needs neither field.
+        let kept_ctime_ns = state.kept_ctime_ns.take();
+        let may_be_deleted = std::mem::take(&mut state.may_be_deleted);
         if may_be_deleted && let Some(at) = at {
             Box::pin(self.check_still_named(request, at, found)).await?;
         }
@@ -59,7 +62,7 @@ impl WriteThrough {
         file: &BfsHandle,
         found: &Attributes,
         count_bytes: bool,
-    ) -> Result<FileCheckReply, Failure> {
+    ) -> Result<FileState, Failure> {
         let fid = fid_of(file);
         let check = FileCheck {
             fid: fid.into(),

@@ -239,7 +239,7 @@ impl WriteThrough {
         if request.keeps_ctime {
             let reply =
                 self.check_file(request, &proof.bfs_handle, &attributes, false).await.ok()?;
-            self.apply_times(&mut attributes, reply.state.mtime_ns, reply.kept_ctime_ns);
+            self.apply_times(&mut attributes, reply.mtime_ns, reply.kept_ctime_ns);
         }
         let hidden = bfs.hidden_links(&hidden_name(fid_of(&proof.bfs_handle))).await.ok()?;
         attributes.links = hidden.map_or(attributes.links, |links| links.saturating_sub(1));

@@ -98,12 +98,15 @@ impl Accounts {
         let by_host = self.grouping != Grouping::Job;
         let (query, at) = (AccountingQuery { by_host, ..AccountingQuery::default() }, rt.now());
         let request = ActivityRequest { accounts: u32::MAX, by_host, history: false };
-        let usage = ClusterUsage::fetch_in_detail(observer, &view.map, &query);
-        let ((usage, pages), nodes) = join(usage, activity::fetch(observer, view, request)).await;
-        for (of, page) in usage.0.iter().zip(pages).filter(|(of, _)| of.reply.is_ok()) {
+        let usage = ClusterUsage::fetch(observer, &view.map, &query);
+        let (usage, nodes) = join(usage, activity::fetch(observer, view, request)).await;
+        let usage = usage.without_needless_failures(&view.map);
+        for (node, reply) in usage.replies() {
             // A partition takes its rows to its new primary, where they would look like traffic.
-            if self.partitions.insert(of.node, page.partitions.clone()) != Some(page.partitions) {
-                self.samples.remove(&of.node);
+            if self.partitions.insert(node, reply.partitions.clone()).as_ref()
+                != Some(&reply.partitions)
+            {
+                self.samples.remove(&node);
             }
         }
         let mut recent = BTreeMap::<Account, Rates>::new();

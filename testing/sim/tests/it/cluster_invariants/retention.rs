@@ -211,7 +211,7 @@ fn invariant_8_racing_renames_and_unlinks_strand_no_file() {
         first.unlink(b"/latest").await.expect("removed");
         world.rt.sleep(REPLACEMENT_TIME).await;
         let listing = first.stranded_files().await.expect("listed");
-        assert_eq!((listing.files, listing.retained), (Vec::new(), Vec::new()));
+        assert_eq!((listing.stranded, listing.retained), (Vec::new(), Vec::new()));
         settle(&world, "all records are dropped", async || metadata(&world).0 == 0).await;
     });
 }

@@ -111,22 +111,22 @@ fn invariant_11_stranded_data_survives_a_failover_until_it_is_discarded() {
 
         world.bfs.set_mounted(false);
         let listing = admin.stranded_files().await.expect("listed");
-        assert!(listing.files.len() == 2 && listing.unchecked_files > 0, "{listing:?}");
+        assert!(listing.stranded.len() == 2 && listing.unchecked_files > 0, "{listing:?}");
         let mut expected = data.clone();
         expected.resize(5 << 20, 0);
         expected.extend(&data[..1_000]);
         assert!(recover(admin, &listing.stranded[0]).await == expected);
-        assert_eq!((listing.files[1].size, listing.files[1].backing_end), (10, 10));
+        assert_eq!((listing.stranded[1].size, listing.stranded[1].backing_end), (10, 10));
         assert!(admin.discard_stranded(large).await.is_err(), "the file might be there");
         world.bfs.set_mounted(true);
 
         let user = admin.acting_as(Credentials { uid: 1000, ..Credentials::default() });
-        assert_eq!(user.stranded_files().await.expect("listed").files, []);
+        assert_eq!(user.stranded_files().await.expect("listed").stranded, []);
         assert_eq!(user.discard_stranded(large).await.expect_err("refused").errno(), libc::EPERM);
         let refused = admin.discard_stranded(alive).await.expect_err("refused").to_string();
         assert!(refused.contains("it is reachable"), "{refused}");
-        let mut late_reader = admin.read_stranded(&listing.files[0]);
-        for file in &listing.files {
+        let mut late_reader = admin.read_stranded(&listing.stranded[0]);
+        for file in &listing.stranded {
             admin.discard_stranded(file.fid()).await.expect("discarded");
         }
         assert!(late_reader.next_batch().await.is_err(), "discarded data must not read as holes");
@@ -162,7 +162,7 @@ fn ordinary_deletes_on_a_slow_bfs_never_show_as_stranded() {
         let watch = async {
             while metadata(&world).0 > 0 {
                 assert_eq!(stranded_count(&observer.client).await, 0);
-                assert_eq!(observer.client.stranded_files().await.expect("listed").files, []);
+                assert_eq!(observer.client.stranded_files().await.expect("listed").stranded, []);
                 world.rt.sleep(Duration::from_millis(100)).await;
             }
         };
@@ -194,6 +194,6 @@ fn scan_backs_off_and_status_polling_cannot_exceed_its_rate() {
         for number in 0..FILES {
             world.bfs.external_remove(format!("/{number}").as_bytes()).expect("removed");
         }
-        assert_eq!(process.client.stranded_files().await.expect("listed").files.len(), 600);
+        assert_eq!(process.client.stranded_files().await.expect("listed").stranded.len(), 600);
     });
 }
