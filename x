@@ -285,7 +285,7 @@ need() {
 needs_of_step() {
     case $1 in
         fmt) check_component fmt rustfmt ;;
-        tidy | house | links | guarantees | promises) need git ;;
+        tidy | links | guarantees) need git ;;
         licences) need "$CONDA_PACKAGES" cargo_deny ;;
         shell) need "git shellcheck" ;;
         # The hooks run under the Lua of Debian's Slurm.

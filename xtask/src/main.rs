@@ -62,7 +62,6 @@ enum Command {
         arguments: Vec<String>,
     },
     /// Write a PGO profile under target/, which `install` and `bench` then use
-    #[command(alias = "guide")]
     Pgo,
     /// Write man pages and completions (target/man, target/completions)
     Man,

@@ -52,7 +52,7 @@ pub fn run(arguments: &[String]) -> Outcome {
     let mut command = cargo();
     command.args(["run", "--locked", "--quiet", "--profile=sim", "--package=bb-sim", "--bin=sim"]);
     // Mutants are compiled in only if an argument needs them.
-    if arguments.iter().any(|word| word.starts_with("--mutant") || word.starts_with("--plant")) {
+    if arguments.iter().any(|word| word.starts_with("--mutant")) {
         command.arg("--features=mutants");
     }
     start(command.arg("--").args(arguments))

@@ -89,7 +89,7 @@ static IS_LONG: AtomicBool = AtomicBool::new(false);
 #[derive(clap::Args)]
 pub struct Arguments {
     /// Run only these steps (see --list)
-    #[arg(long, value_delimiter = ',', value_name = "STEP", value_parser = step_name)]
+    #[arg(long, value_delimiter = ',', value_name = "STEP")]
     only: Vec<String>,
     /// Run what CI runs after the default steps: the linters, the remaining quick tests and the guest
     #[arg(long, conflicts_with_all = ["only", "long"])]
@@ -136,16 +136,6 @@ fn list() {
         println!("{title}:");
         steps.iter().for_each(|step| println!("  {:<12} {}", step.name, step.about));
     }
-}
-
-/// Accepts `house` and `promises` as aliases.
-fn step_name(name: &str) -> Result<String, std::convert::Infallible> {
-    Ok(match name {
-        "house" => "tidy",
-        "promises" => "guarantees",
-        name => name,
-    }
-    .to_owned())
 }
 
 fn fmt() -> Outcome {

@@ -151,7 +151,7 @@ pub struct Options {
     #[arg(group = "mode", conflicts_with_all = ["quick", "smoke", "only", "systems", "json", "against"])]
     pub profile: Option<String>,
     /// Save the instruction counts as the new baseline
-    #[arg(long, alias = "renew", requires = "instructions")]
+    #[arg(long, requires = "instructions")]
     pub update_baseline: bool,
     /// A directory on the disk to measure [default: the parent of --programs]
     #[arg(long, value_name = "DIRECTORY")]

@@ -10,8 +10,8 @@ use crate::cargo::root;
 use crate::test::lists;
 
 const PAGE: &str = "docs/internals/failure-model.md";
-/// The prefixes of a command that runs a scenario.
-const COMMANDS: [&str; 2] = ["./x sim --scenario ", "./x sim --family "];
+/// The prefix of a command that runs a scenario.
+const COMMAND: &str = "./x sim --scenario ";
 /// Where the families are.
 const SCENARIOS: &str = "testing/sim/src/scenario/profile.rs";
 
@@ -52,7 +52,7 @@ pub fn check() -> Outcome {
 
 /// Returns the scenario that `command` runs, if it is a simulator command.
 fn scenario_name(command: &str) -> Option<&str> {
-    COMMANDS.iter().find_map(|prefix| command.strip_prefix(prefix))
+    command.strip_prefix(COMMAND)
 }
 
 /// Returns true if the scenario source defines this name.
@@ -74,13 +74,6 @@ mod tests {
     fn names_are_taken_from_the_second_column_only() {
         let page = "`a`\n| b `c` | `d` in `e/f.rs`, `g` |\n| h | - |\n";
         assert_eq!(named(page), ["d", "e/f.rs", "g"]);
-    }
-
-    #[test]
-    fn both_spellings_of_the_scenario_flag_are_accepted() {
-        assert_eq!(scenario_name("./x sim --scenario rot"), Some("rot"));
-        assert_eq!(scenario_name("./x sim --family rot"), Some("rot"));
-        assert_eq!(scenario_name("./x sim --seed 1"), None);
     }
 
     #[test]

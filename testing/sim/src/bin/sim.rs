@@ -32,7 +32,7 @@ struct Arguments {
     /// partial-all-mounts, partial-hung-write, partial-slow-log, site-grow, site-any, trees-calm,
     /// trees-holders, trees-failover, trees-none, write-back-calm, write-back-holders,
     /// write-back-failover, write-back-failures, write-back-direct, write-back-rules, procedures
-    #[arg(long, alias = "family", value_name = "NAME")]
+    #[arg(long, value_name = "NAME")]
     scenario: Option<Scenario>,
     /// Run only the rebuild scenarios, which the seeds take in turn
     #[arg(long, conflicts_with_all = ["scenario", "mutants"])]
@@ -57,13 +57,13 @@ struct Arguments {
     #[arg(long, default_value_t = 2_200)]
     operations: u64,
     /// Check that the simulator detects every mutant (injected bug), starting at its recorded seed
-    #[arg(long, alias = "planted")]
+    #[arg(long)]
     mutants: bool,
     /// With --mutants: try only a few seeds for each mutant
     #[arg(long, requires = "mutants")]
     quick: bool,
     /// Enable this mutant; with --mutants, search for this one only
-    #[arg(long, alias = "plant", value_name = "NAME")]
+    #[arg(long, value_name = "NAME")]
     mutant: Option<String>,
     /// Print every operation and every log line
     #[arg(long, short)]
@@ -289,22 +289,4 @@ fn find_mutants(arguments: &Arguments) -> Result<(), String> {
         cores: cores(arguments),
     }
     .find_all()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn old_flag_spellings_are_aliases() {
-        for line in [
-            "sim --mutants --quick --mutant trust-crc --scenario rot",
-            "sim --planted --quick --plant trust-crc --family rot",
-        ] {
-            let parsed = Arguments::try_parse_from(line.split(' ')).expect(line);
-            assert!(parsed.mutants && parsed.quick, "{line}");
-            assert_eq!(parsed.mutant.as_deref(), Some("trust-crc"));
-            assert_eq!(parsed.scenario, Some(Scenario::Rot));
-        }
-    }
 }
