@@ -15,7 +15,7 @@ const ALLOWED_IMPORTS: &[(&str, &str)] = &[
     ("foundation/runtime", ""),
     ("foundation/erasure", ""),
     ("testing/testkit", ""),
-    ("client-lib/s3", ""),
+    ("client-lib/s3", "foundation/proto"),
     ("foundation/version", ""),
     ("foundation/interpose", ""),
     ("interfaces/preload/cache", ""),
