@@ -15,7 +15,7 @@ from plugins.plugin_utils import acceptance
 
 PCI = {"pci": "0000:5e:00.0", "driver": "spdk", "namespace": 2}
 EMPTY = {
-    "state": "full",
+    "health": "healthy",
     "problems": [],
     "nodes": [{"state": "active", "reachable": True}, {"state": "left", "reachable": False}],
     "bytes": {"dirty": 0, "pending": 0, "clean": 0, "deletable": 9},
@@ -63,7 +63,7 @@ def test_links_cover_every_rail_and_client() -> None:
         *({"bytes": {**EMPTY["bytes"], kind: 1}} for kind in ("dirty", "pending", "clean")),
         {"unpublished_names": 1},
         {"stranded": {"files": 1}},
-        {"state": None, "nodes": []},
+        {"health": None, "nodes": []},
         {"nodes": [{"state": "active", "reachable": False}]},
     ],
 )

@@ -111,7 +111,7 @@ class Cluster:
         """Returns the status. If no server replies, it has no nodes and the reason as problem."""
         output = self.host.attempt("bbadm", "--server", self.servers, "--json", "cluster", "status")
         if output.status not in (0, 3, 4):
-            return {"state": None, "nodes": [], "problems": [output.stderr.strip()]}
+            return {"health": None, "nodes": [], "problems": [output.stderr.strip()]}
         status: Json = json.loads(output.stdout)
         return status
 

@@ -79,7 +79,7 @@ def serving(host: Host) -> Json:
         return is_active and status["partitions"]["down"] == 0
 
     status = cluster_of(host).wait("this server to serve", serves)
-    return {"changed": False, "state": status["state"], "problems": status["problems"]}
+    return {"changed": False, "health": status["health"], "problems": status["problems"]}
 
 
 def joined(host: Host) -> Json:
@@ -94,7 +94,7 @@ def is_redundant(status: Json) -> bool:
     states = [node["state"] for node in status["nodes"] if node["state"] != "left"]
     if states == ["active"]:
         return True
-    if status["state"] != "full":
+    if status["health"] != "healthy":
         return False
     voters_with_a_spare = 3
     return len(states) < voters_with_a_spare or bool(status["raft"]["spare_voters"])

@@ -170,7 +170,7 @@ def _server_config(name: str, host: Settings, cluster: Json, *, is_founder: bool
     # With `join` in every bb.conf, a `bbd format` by hand cannot create a second cluster either.
     join = [address for other, address in cluster["listen"].items() if other != name]
     creation = managed_tables(host, None, None)["cluster"]
-    # The key only sets the default number of partitions, and older releases reject it.
+    # The key only sets the default number of partitions.
     if is_founder and not host["partitions"]:
         creation["expected_nodes"] = host["expected_nodes"] or cluster["data_servers"]
     membership = creation if is_founder or not join else {"join": join}

@@ -20,7 +20,7 @@ def cluster_at(host: Host, node: Json) -> Cluster:
 def obstacle(status: Json) -> Optional[str]:
     """Returns why the cluster is not known to be empty. Only primaries that reply count bytes."""
     members = [node for node in status["nodes"] if node["state"] != "left"]
-    if status["state"] != "full" or not all(node["reachable"] for node in members):
+    if status["health"] != "healthy" or not all(node["reachable"] for node in members):
         return f"the cluster is not healthy, and may hold data: {'; '.join(status['problems'])}"
     held = sum(status["bytes"][kind] for kind in ("dirty", "pending", "clean"))
     if held or status["unpublished_names"] or status["stranded"]["files"]:
@@ -46,7 +46,9 @@ def judge_device(store: Json, provider: Optional[str], health: Optional[Json]) -
 
 def state(host: Host, results: Results, node: Json, log: Json, data: List[Json]) -> None:
     with results.check(5, "status") as row:
-        status = cluster_at(host, node).wait("a healthy cluster", lambda s: s["state"] == "full")
+        status = cluster_at(host, node).wait(
+            "a healthy cluster", lambda now: now["health"] == "healthy"
+        )
         members = members_at(status, node["listen"])
         require(members and members[-1]["reachable"], "the server is not in the status")
         own = members[-1]
@@ -87,7 +89,7 @@ def crash(host: Host, results: Results, run: Json, node: Json, clients: List[str
         cluster = cluster_at(host, node)
         status = cluster.wait(
             "the clients' copies on a healthy cluster",
-            lambda now: now["state"] == "full" and all(map(os.path.exists, markers)),
+            lambda now: now["health"] == "healthy" and all(map(os.path.exists, markers)),
         )
         old = members_at(status, node["listen"])[-1]["incarnation"]
 
