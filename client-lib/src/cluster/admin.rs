@@ -21,7 +21,7 @@ pub use bb_cluster::{
 };
 pub use bb_cluster::{RecoverPartitions, Recovery, RecreatedPartition};
 
-/// How a server of an older release starts its refusal of a command that it does not know.
+/// How a server starts its refusal of a command that it does not know.
 const UNKNOWN_COMMAND: &str = "command has version ";
 
 impl Client {

@@ -168,8 +168,7 @@ impl Observer {
         NodeReport::new(node, self.call(&address, Kind::NodeStatus, Vec::new(), timeout).await)
     }
 
-    /// Queries the connections of the nodes that replied in `view`, by node id. Servers before
-    /// protocol version 11 are omitted.
+    /// Queries the connections of the nodes that replied in `view`, by node id.
     pub async fn connections(
         &self,
         view: &ClusterView,
@@ -184,8 +183,7 @@ impl Observer {
         join_all(replies).await.into_iter().flatten().collect()
     }
 
-    /// Sums the device space of pinned files over the nodes that replied in `view`. Servers before
-    /// protocol version 12 are omitted.
+    /// Sums the device space of pinned files over the nodes that replied in `view`.
     pub async fn pinned_space(&self, view: &ClusterView, timeout: Duration) -> PinnedSpace {
         let reachable = view.reports.iter().filter(|report| report.status.is_ok());
         let replies = reachable.map(async |report| {

@@ -58,7 +58,7 @@ fn enable_format_21(annex: &mut Annex) {
 }
 
 impl ClusterState {
-    /// Gives a new cluster its `sync-age` and the newest format. It has no older server to wait for.
+    /// Gives a new cluster its `sync-age` and the newest format.
     #[must_use]
     pub fn with_sync_age(mut self, seconds: i64) -> Self {
         self.map.command_version = FORMAT_21_VERSION;
@@ -191,7 +191,7 @@ impl ClusterState {
         executed: &CommandResult,
         consequences: &Consequences,
     ) {
-        // A voter of an older release may apply the same command, and keeps no such state.
+        // A state without the annex has no place for events.
         if !self.map.has_annex() {
             return;
         }

@@ -131,7 +131,7 @@ fn log_without_a_window_is_searched_in_full_once_and_only_after_a_crash() {
         world.cut_power(log, &process);
         assert!(replay_bytes(&world).await < 3 * WINDOW + EXTRA_READ);
 
-        // An earlier release would not have written a superblock since it opened the log.
+        // A stored log may still have the superblocks from the time of its open.
         world.disk.poke(0, &superblocks);
         erase_window(&world);
         erase(&world, opened_at, 2 * WINDOW);

@@ -160,7 +160,7 @@ pub struct UsageDelta {
     /// The accounts that were active.
     #[prost(message, repeated, tag = "2")]
     pub rows: Vec<Row>,
-    /// The latencies and cache hits of each row. Older clients send none.
+    /// The latencies and cache hits of each row.
     #[prost(message, repeated, tag = "3")]
     pub timings: Vec<crate::activity::Counters>,
 }

@@ -27,7 +27,7 @@ macro_rules! counters {
 }
 
 counters! {
-    /// The reads that were timed. Older clients time no calls.
+    /// The reads that were timed.
     TimedReads "timed_reads",
     /// The sum of their durations. All durations are in microseconds.
     ReadUs "read_us",
@@ -234,7 +234,7 @@ pub struct NodeActivity {
     /// The waits for this node's token buckets that the caller may see.
     #[prost(message, repeated, tag = "10")]
     pub throttled: Vec<crate::qos::Throttled>,
-    /// The age of the oldest data that the backing file system lacks, or 0. Older servers omit it.
+    /// The age of the oldest data that the backing file system lacks, or 0.
     #[prost(uint64, optional, tag = "11")]
     pub unsynced_seconds: Option<u64>,
 }

@@ -93,7 +93,7 @@ pub struct Lease {
     /// number proves that the leader's messages reach the node.
     #[prost(uint64, tag = "4")]
     pub granted: u64,
-    /// The node's observations. Those of an older server are empty.
+    /// The node's observations.
     #[prost(message, required, tag = "5")]
     pub observations: crate::observations::Observations,
     /// See [`crate::meta::GetMap::annex_epoch`].

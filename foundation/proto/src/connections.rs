@@ -46,7 +46,7 @@ pub struct ConnectionStatus {
     /// whose interface is down.
     #[prost(string, repeated, tag = "13")]
     pub down_rails: Vec<String>,
-    /// The node's setting `encryption`. Empty for a server of an older release.
+    /// The node's setting `encryption`.
     #[prost(string, tag = "14")]
     pub encryption: String,
     /// The encrypted TCP connections from clients and servers.

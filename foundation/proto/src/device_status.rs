@@ -41,16 +41,16 @@ pub struct DeviceStatus {
     /// SMART data, if the device reports any.
     #[prost(message, optional, tag = "12")]
     pub health: Option<DeviceHealth>,
-    /// Bytes that clients can still fill with blocks of any size. Older servers do not report it.
+    /// Bytes that clients can still fill with blocks of any size.
     #[prost(uint64, optional, tag = "14")]
     pub free_bytes: Option<u64>,
     /// Corrupt blocks found since the server started, whether or not they are repaired.
     #[prost(uint64, tag = "19")]
     pub corrupt_blocks: u64,
-    /// Operations and their latencies. Older servers do not report them.
+    /// Operations and their latencies.
     #[prost(message, optional, tag = "20")]
     pub traffic: Option<crate::traffic::DeviceTraffic>,
-    /// Block reads and writes that are in progress now. Older servers do not report it.
+    /// Block reads and writes that are in progress now.
     #[prost(uint64, optional, tag = "21")]
     pub in_flight: Option<u64>,
 }

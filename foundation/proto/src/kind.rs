@@ -133,7 +133,7 @@ macro_rules! kinds {
                 match value { $($value => Some(Self::$name),)* _ => None }
             }
 
-            /// The protocol version that a connection needs. An older server would close the
+            /// The protocol version that a connection needs. A server without it would close the
             /// connection at this kind.
             #[inline]
             pub const fn first_version(self) -> u32 {

@@ -17,12 +17,12 @@ const LISTED_MAX: usize = 5;
 /// The cluster that a marker names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Owner {
-    /// An earlier release wrote the marker, and no server of this release has started since.
+    /// The marker has version 1 and names no cluster. The next server that starts names it.
     Unnamed,
-    /// The marker names a cluster, but still has the version that earlier releases accept. Some
+    /// The marker names a cluster, but still has version 1. Some
     /// servers may have no [`NodeRecord`].
     Migrating(ClusterUuid),
-    /// The marker names a cluster, and earlier releases reject it.
+    /// The marker names a cluster, and has version 2.
     Named(ClusterUuid),
 }
 
@@ -74,7 +74,7 @@ pub struct NodeRecord {
 /// The traces of one node on the backing file system.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeTrace {
-    /// Its record. A server of an earlier release has only lock files.
+    /// Its record. Under a marker of version 1, a node may have only lock files.
     pub record: Option<NodeRecord>,
     /// True if a process holds the node's latest lock file.
     pub is_running: bool,
@@ -199,8 +199,7 @@ impl Evidence {
         Err(OwnershipError::InUse { owner: self.marker.owner.cluster(), servers: text })
     }
 
-    /// True if every node of the cluster has run this release, so that the marker can get the
-    /// version that earlier releases reject. Their servers read the marker while they run.
+    /// True if every node of the cluster has a record, so that the marker can get version 2.
     pub fn is_fully_upgraded(&self, map: &ClusterMap) -> bool {
         let has_record = |id| self.nodes.get(id).is_some_and(|node| node.record.is_some());
         self.servers(Some(map)).keys().all(has_record)

@@ -39,7 +39,7 @@ const TRANSFERS_VERSION: u8 = 9;
 const QOS_VERSION: u8 = 8;
 const COMMITS_VERSION: u8 = 7;
 const KEEP_TIMES_VERSION: u8 = 6;
-/// The version of the records that the previous release can read too.
+/// The version of the records that need no later one.
 const BASE_VERSION: u8 = 5;
 
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned, Clone, Copy)]

@@ -27,7 +27,7 @@ const NAMES_VERSION: u32 = 9;
 const TRANSFERS_VERSION: u32 = 8;
 const JOBS_VERSION: u32 = 7;
 const KEPT_CTIME_VERSION: u32 = 6;
-/// The version of the snapshots that the previous release can read too.
+/// The version of the snapshots that need no later one.
 const BASE_VERSION: u32 = 5;
 
 /// Position of the state's length field.

@@ -248,7 +248,7 @@ pub(crate) async fn encode_state(source: &impl Source, out: &mut Writer) -> Resu
     let at = reserve_len(out);
     source.item(|state| state.sessions.encode(out)).await?;
     end_table(source, out, at, LONG_TABLE).await?;
-    // Without the last two tables, earlier releases can read the state.
+    // The last two tables are absent if both are empty.
     let has_names = source.item(|state| !state.names.is_empty()).await?;
     if !has_names && source.item(|state| state.transfers.is_empty()).await? {
         return Ok(());
@@ -277,7 +277,7 @@ pub(crate) async fn encode_state(source: &impl Source, out: &mut Writer) -> Resu
 const LONG_TABLE: u32 = u32::MAX;
 
 /// Sets the length that was reserved at `at`. A table of at least `long_from` bytes is moved to make
-/// room for the long form, so that all others stay readable for earlier releases.
+/// room for the long form. All others keep the short form.
 async fn end_table(
     source: &impl Source,
     out: &mut Writer,

@@ -197,7 +197,7 @@ async fn quotas(node: &Shard) -> (ClusterMap, Vec<GroupUsageReply>) {
     ((*map).clone(), replies.into_values().collect())
 }
 
-/// The replies of `nodes` to one request. A node that fails it, or is too old, is omitted.
+/// The replies of `nodes` to one request. A node that fails it is omitted.
 async fn ask<R: Message + Default>(
     node: &Shard,
     nodes: Vec<&NodeEntry>,

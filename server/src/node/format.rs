@@ -36,7 +36,7 @@ pub const PARTITIONS_MAX: u32 = 32_768;
 /// The parameters of a new cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FormatPlan {
-    /// The setting `sync-age`. Without it, the cluster starts like one of an older release.
+    /// The setting `sync-age`. Without it, the cluster enables its formats at the first start.
     pub sync_age_seconds: Option<i64>,
     /// Id of the first node.
     pub node: u32,

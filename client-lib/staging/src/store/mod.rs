@@ -22,7 +22,7 @@ use self::tree::{Kind, SourceAttributes, kind_of_mode};
 use crate::error::Error;
 use crate::session::Session;
 
-/// Errors with which an older server or a file system refuses a hard link, but would accept a copy.
+/// Errors with which a file system refuses a hard link, but would accept a copy.
 pub const CANNOT_LINK: [i32; 4] = [libc::EOPNOTSUPP, libc::EPERM, libc::EXDEV, libc::EMLINK];
 
 /// The type and attributes of a file. `follow` applies to a symbolic link at the end of the path.

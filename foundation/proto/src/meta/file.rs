@@ -31,7 +31,7 @@ pub struct FileHandle {
     /// The fragment map and data of a small file that was opened for reading.
     #[prost(message, optional, tag = "8")]
     pub start: Option<FileStart>,
-    /// The maximum file size in bytes, if the file was opened. Older servers omit it.
+    /// The maximum file size in bytes, if the file was opened.
     #[prost(uint64, optional, tag = "12")]
     pub size_max: Option<u64>,
     /// The state of the file's contents, if the open requested it.

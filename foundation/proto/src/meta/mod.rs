@@ -269,7 +269,7 @@ pub struct SessionRenew {
 /// The reply to a renewal.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct SessionRenewReply {
-    /// The epoch of the server's map. Older servers leave it at 0.
+    /// The epoch of the server's map.
     #[prost(uint64, tag = "1")]
     pub epoch: u64,
     /// The [digest](crate::tree::digest) of the active trees.
@@ -385,7 +385,7 @@ pub struct PgHoldsReply {
     #[prost(bool, repeated, tag = "1")]
     pub held: Vec<bool>,
     /// True for groups that count as held only because a client may still commit them there. The
-    /// home partition queries these again. Older servers omit this field.
+    /// home partition queries these again.
     #[prost(bool, repeated, tag = "2")]
     pub open: Vec<bool>,
 }
@@ -407,11 +407,11 @@ pub struct Lookup {
     #[prost(uint64, tag = "4")]
     pub readahead: u64,
     /// For strided reads: also return, beyond the reply's `end`, the region's fragments of the group
-    /// at this offset and of its writer's later groups. Older servers ignore it.
+    /// at this offset and of its writer's later groups.
     #[prost(uint64, optional, tag = "5")]
     pub rest_of_group: Option<u64>,
     /// For strided reads: after the range, the reply describes only these records. It replaces
-    /// `rest_of_group`. Older servers ignore it, and their reply ends with the range.
+    /// `rest_of_group`.
     #[prost(message, optional, tag = "6")]
     pub records: Option<crate::Records>,
 }

@@ -44,8 +44,7 @@ pub struct Namespace {
     /// True if a lookup should also list each file's extended attributes.
     #[prost(bool, tag = "64")]
     pub with_xattr_names: bool,
-    /// Hide the changes that syncs make to a ctime. Older clients need them, to recognize a file of
-    /// the backing file system before they copy it onto itself.
+    /// Hide the changes that syncs make to a ctime.
     #[prost(bool, tag = "72")]
     pub keeps_ctime: bool,
     /// The client publishes the names of write-back trees when it syncs directories.
@@ -139,8 +138,7 @@ pub enum NamespaceOp {
     /// deferred.
     #[prost(message, tag = "24")]
     BeginWrite(Reopen),
-    /// Runs another operation relative to handles. An older server refuses this tag, whereas it would
-    /// ignore a new field and act on another file.
+    /// Runs another operation relative to handles.
     #[prost(message, tag = "25")]
     At(Box<OpAt>),
     /// Attributes and a handle.

@@ -83,8 +83,8 @@ pub struct OperationStatus {
 /// The client should start the operation again.
 pub const OPERATION_UNKNOWN: u64 = 1;
 
-/// Replaces [`OPERATION_UNKNOWN`] for an operation with [`OPERATION_DISCARDS`]. Older clients do not
-/// know this value, so they report an error instead of repeating the request.
+/// Replaces [`OPERATION_UNKNOWN`] for an operation with [`OPERATION_DISCARDS`]. The client
+/// reports an error instead of repeating the request.
 pub const OPERATION_UNREPEATABLE: u64 = 2;
 
 /// This bit is set in the id of an operation that may discard dirty data. It does so only before its
@@ -182,14 +182,13 @@ pub struct RegionOperation {
     #[prost(bool, tag = "11")]
     pub cancel: bool,
     /// Selects a step of a discard. With `CountLost`, the region only marks its unsynced data. With
-    /// `PurgeDirty`, it drops only the marked data. An older server ignores this field.
+    /// `PurgeDirty`, it drops only the marked data.
     #[prost(bool, tag = "12")]
     pub with_mark: bool,
     /// Absent for the servers' own work.
     #[prost(message, optional, tag = "13")]
     pub requester: Option<crate::qos::Requester>,
-    /// Asks for a reply with [`RegionOperationReply::is_running`] after a second. An older server
-    /// ignores this field.
+    /// Asks for a reply with [`RegionOperationReply::is_running`] after a second.
     #[prost(bool, tag = "14")]
     pub wants_progress: bool,
 }
@@ -224,11 +223,11 @@ pub struct ReadThrough {
     #[prost(bool, tag = "4")]
     pub only_if_synced: bool,
     /// The region of the range, if the request goes to another partition than the region's. That
-    /// server may refuse, and an older one always does.
+    /// server may refuse.
     #[prost(uint32, optional, tag = "5")]
     pub for_region: Option<u32>,
     /// That server asks the region's primary for a [`ReadPermit`] for this many bytes. `len` is 0
-    /// then, which an older server rejects.
+    /// then.
     #[prost(uint32, tag = "6")]
     pub permit_len: u32,
 }
@@ -264,7 +263,7 @@ pub struct ReadThroughReply {
     /// CRC32C of the payload.
     #[prost(fixed32, tag = "1")]
     pub crc: u32,
-    /// Confirms [`ReadThrough::only_if_synced`], which an older server ignores.
+    /// Confirms [`ReadThrough::only_if_synced`].
     #[prost(bool, tag = "2")]
     pub is_synced: bool,
 }

@@ -28,7 +28,7 @@ pub struct NodeStatus {
     /// Bytes of it in use.
     #[prost(uint64, tag = "7")]
     pub log_used_bytes: u64,
-    /// Memory accounted to the partitions, in bytes. Older servers include their block tables.
+    /// Memory accounted to the partitions, in bytes.
     #[prost(uint64, tag = "8")]
     pub metadata_bytes: u64,
     /// Limit of metadata memory, in bytes.
@@ -101,16 +101,16 @@ pub struct NodeStatus {
     /// The stranded files in the partitions that this node serves.
     #[prost(message, required, tag = "37")]
     pub stranded: crate::stranded::StrandedTotals,
-    /// The I/O of the commit log and the backing file system. Older servers do not report it.
+    /// The I/O of the commit log and the backing file system.
     #[prost(message, optional, tag = "60")]
     pub traffic: Option<crate::traffic::NodeTraffic>,
-    /// The unmap counters of the node's devices. Older servers do not report them.
+    /// The unmap counters of the node's devices.
     #[prost(message, optional, tag = "43")]
     pub unmap: Option<crate::unmap::UnmapReply>,
-    /// Bytes of the commit log that clients' requests can use. Older servers do not report it.
+    /// Bytes of the commit log that clients' requests can use.
     #[prost(uint64, optional, tag = "39")]
     pub log_free_bytes: Option<u64>,
-    /// Bytes of metadata that commits can still add. Older servers do not report it.
+    /// Bytes of metadata that commits can still add.
     #[prost(uint64, optional, tag = "40")]
     pub metadata_free_bytes: Option<u64>,
     /// The rebuild of the groups whose home this node serves.
@@ -119,19 +119,19 @@ pub struct NodeStatus {
     /// The overdue nodes that this node, as the Raft leader, does not eject.
     #[prost(message, repeated, tag = "42")]
     pub deferred_ejections: Vec<crate::eject::DeferredEjection>,
-    /// The scrub of those groups. Older servers do not report it.
+    /// The scrub of those groups.
     #[prost(message, optional, tag = "46")]
     pub scrub: Option<crate::scrub::ScrubStatus>,
-    /// Automatic sync and purge. Older servers do not report it.
+    /// Automatic sync and purge.
     #[prost(message, optional, tag = "50")]
     pub engine: Option<crate::engine::EngineStatus>,
-    /// Whether the server authenticates its peers. Older servers do not report it.
+    /// Whether the server authenticates its peers.
     #[prost(bool, optional, tag = "61")]
     pub authenticates: Option<bool>,
-    /// The server's release, such as "0.1.0". Empty for older servers.
+    /// The server's release, such as "0.1.0".
     #[prost(string, tag = "62")]
     pub version: String,
-    /// The node's shards, in order. Older servers do not report them.
+    /// The node's shards, in order.
     #[prost(message, repeated, tag = "63")]
     pub shards: Vec<ShardStatus>,
     /// The newest version of Raft commands that the server can apply. It is 0 before version 4.
@@ -148,8 +148,7 @@ impl NodeStatus {
 
     /// The names and attributes in write-back trees that differ on the backing file system.
     ///
-    /// Programs build this struct with literals, so it cannot gain a field. The count is in
-    /// `bytes.end`, which has no other meaning for a node, and is 0 on older servers.
+    /// On the wire, the count is in `bytes.end`, which has no other meaning for a node.
     pub const fn unpublished_names(&self) -> u64 {
         self.bytes.end
     }
@@ -175,7 +174,7 @@ pub struct ShardStatus {
     pub metadata_bytes: u64,
 }
 
-/// The body of a status request. It may be empty, and older servers ignore it.
+/// The body of a status request. It may be empty.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct StatusRequest {
     /// Report the stranded files that are known, without starting a search. Periodic monitoring

@@ -59,7 +59,7 @@ pub enum FileChange {
         /// The new modification time, or 0 to leave it unchanged.
         mtime_ns: i64,
     },
-    /// Reserves a range at the end of the file for an append. Only older servers log this.
+    /// Reserves a range at the end of the file for an append. See `FileSize::append`.
     Append {
         /// Length in bytes.
         len: u64,

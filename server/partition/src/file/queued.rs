@@ -55,8 +55,7 @@ pub struct QueuedOperation {
 impl QueuedOperation {
     /// The note that a sync of the file has failed, and that no client has seen the failure.
     ///
-    /// It is a sync of no bytes, which no client can request. A server of the previous release
-    /// runs it, writes no data, and removes it.
+    /// It is a sync of no bytes, which no client can request.
     pub const fn failure_note(op: OpId, owner: Option<u32>) -> Self {
         let range = Range { start: 0, end: 0 };
         Self {

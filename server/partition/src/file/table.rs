@@ -68,7 +68,7 @@ impl FileTable {
         self.pinned.range((from, Bound::Unbounded)).next().copied()
     }
 
-    /// True if a record has a kept ctime, which the previous release cannot decode.
+    /// True if a record has a kept ctime, which needs a snapshot of version 6.
     pub const fn has_kept_ctime(&self) -> bool {
         self.kept_ctimes > 0
     }

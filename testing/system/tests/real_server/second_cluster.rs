@@ -40,7 +40,7 @@ fn neighbour(cluster: &TestCluster) -> TestCluster {
     TestCluster::unformatted(ClusterSpec { bfs: Some(cluster.bfs().to_owned()), ..small(1) })
 }
 
-/// Gives `.burstbay` the contents that the previous release would have left.
+/// Gives `.burstbay` the contents of a cluster with a marker of version 1.
 fn downgrade(cluster: &TestCluster) {
     let private = cluster.bfs().join(".burstbay");
     let mut marker = fs::read(private.join("marker")).expect("the marker");

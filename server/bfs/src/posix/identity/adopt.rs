@@ -90,7 +90,7 @@ pub(super) fn drop_birth_time_after(path: &Path, delay_ns: i64) -> Result<Adopti
 
 /// Gives a new cluster its identity file, unless the directory has a valid one. The private
 /// directory must exist. Call this before the first [`PosixBfs::open`], which would otherwise take
-/// the cluster for one of an earlier release.
+/// the cluster for one that was formatted without an identity file.
 ///
 /// [`PosixBfs::open`]: crate::posix::PosixBfs::open
 ///
@@ -113,7 +113,7 @@ pub fn remove_identity(path: &Path) {
     }
 }
 
-/// Gives a cluster of an earlier release an identity file that preserves its handles. If those
+/// Gives a cluster without an identity file one that preserves its handles. If those
 /// handles cannot be trusted on this mount, the verdict stays [`Verdict::Absent`] until [`adopt`].
 pub(in crate::posix) fn upgrade(path: &Path, root: &mut Root) -> Result<(), SetupError> {
     if root.identity.verdict != Verdict::Absent || root.identity.mount.is_fuse() {
@@ -122,7 +122,7 @@ pub(in crate::posix) fn upgrade(path: &Path, root: &mut Root) -> Result<(), Setu
     let failed = write_failed(path);
     let scheme = Scheme::new(Method::Legacy, 0);
     match reference(scheme, root.private.as_fd(), Tagging::ReadOnly) {
-        // The earlier release refused such a file system, so the files were copied here.
+        // No cluster without an identity file ran on such a file system, so this is a copy.
         Err(BfsError::Errno(libc::EOPNOTSUPP | libc::EOVERFLOW)) => return Ok(()),
         found => found.map_err(&failed)?,
     };
@@ -133,7 +133,7 @@ pub(in crate::posix) fn upgrade(path: &Path, root: &mut Root) -> Result<(), Setu
     Ok(())
 }
 
-/// An earlier release recorded no identity, so its marker is the only evidence of a restore: an
+/// Without an identity file, the marker is the only evidence of a restore: an
 /// archiver gives the new file an mtime from before its birth.
 fn is_marker_restored(root: &Root) -> Result<bool, BfsError> {
     let status = sys::status(root.open_private(marker::NAME, libc::O_PATH)?.as_fd(), c"")?;

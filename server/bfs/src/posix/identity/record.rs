@@ -15,7 +15,7 @@ pub(in crate::posix) const REQUIRED_NAME: &str = "identity.required";
 
 const MAGIC: u64 = u64::from_le_bytes(*b"BBIDENTY");
 const VERSION: u32 = 2;
-/// A record without `births_end_ns` keeps the version that earlier releases accept.
+/// A record without `births_end_ns` has version 1.
 const VERSION_ONE_METHOD: u32 = 1;
 
 /// The identity that a file had when the record was written.
@@ -162,7 +162,7 @@ mod tests {
         };
         let good = record.encode();
         assert_eq!(Record::decode(&good), Ok(record));
-        assert_eq!(good[8], 1, "earlier releases read it");
+        assert_eq!(good[8], 1, "a record with one method has version 1");
         for at in 0..good.len() {
             let mut bad = good.clone();
             bad[at] ^= 1;

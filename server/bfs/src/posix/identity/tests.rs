@@ -296,7 +296,7 @@ fn adoption_keeps_kernel_handles_of_untouched_files_but_no_inode_numbers() {
     }
 }
 
-/// Leaves the directory as an earlier release formatted it.
+/// Leaves the directory like that of a cluster that was formatted without identity files.
 fn remove_identity_files(scratch: &Scratch) {
     for name in [record::NAME, record::REQUIRED_NAME] {
         fs::remove_file(scratch.bfs_path().join(".burstbay").join(name)).expect("remove");

@@ -28,7 +28,7 @@ use super::single_user::is_single_user;
 use super::sys;
 use crate::{BfsError, BfsProperties};
 
-/// The warning for a cluster that an earlier release has formatted on Lustre.
+/// The warning for a cluster on Lustre whose file identities include the birth time.
 pub(super) const UNSTABLE_BIRTHS: &str = "file identities include the birth time, which an MDT \
     failover can change; this slows creates and can strand data; upgrade all servers, then run \
     `bbd adopt --drop-birth-time` on one";
@@ -122,7 +122,7 @@ pub fn probe(path: &Path) -> Result<Findings, SetupError> {
     };
     let parent = root.as_ref().map_or(top.as_fd(), |root| root.private.as_fd());
     let (method, measured) = examine(path, parent, recorded)?;
-    // The first start creates the identity file of an earlier release's cluster.
+    // The first start creates a missing identity file.
     let verdict = verdict.filter(|verdict| *verdict != Verdict::Absent || mount.is_fuse());
     let features = Scratch::create(parent).and_then(|scratch| Features::observe(&scratch));
     let mut notes = notes(&mount);

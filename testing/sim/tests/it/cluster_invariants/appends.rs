@@ -171,7 +171,7 @@ fn invariant_20_append_follows_buffered_writes_truncates_and_reservations() {
     });
 }
 
-/// Reserves a range, as the clients of an older release do.
+/// Reserves a range, which a client of protocol 21 may request.
 async fn reserve(world: &World, process: &ClientProcess, file: &File, len: u64) -> u64 {
     let open: OpOpen = decode(&file.identity().to_bytes()).expect("decodes");
     let capability = open.reopen.expect("a proof").capability;

@@ -190,7 +190,7 @@ fn invariant_19_failover_repeats_no_discard() {
             put(&file, 0, b"NEW").await;
             kill_and_keep_down(&primary(&world, home_of(file.fid(), 0)));
             world.rt.sleep(FAILOVER_TIME).await;
-            // With any other value, a client of the previous release would repeat its request.
+            // With any other value, a client would repeat its request.
             let failure = last.state().await.expect("a reply").failure;
             assert!(failure.is_none_or(|failure| failure.value == OPERATION_UNREPEATABLE));
             last.wait(|_| ()).await.expect("completed");
