@@ -103,10 +103,9 @@ impl Placeholder {
 
     /// The inode number of `fd`, if it looks like a placeholder. This cannot block.
     pub fn inode_of(fd: c_int) -> Option<u64> {
-        // A parent with an older library uses the access mode 3.
         let access = sys::fcntl(fd, libc::F_GETFL, 0).ok()? & (libc::O_ACCMODE | libc::O_APPEND);
-        let matches = (access == ACCESS || access & libc::O_ACCMODE == libc::O_ACCMODE)
-            && sys::fcntl(fd, libc::F_GET_SEALS, 0).ok()? & SEALS == SEALS;
+        let matches =
+            access == ACCESS && sys::fcntl(fd, libc::F_GET_SEALS, 0).ok()? & SEALS == SEALS;
         matches.then(|| sys::fstat(fd).ok())?.map(|stat| stat.st_ino)
     }
 

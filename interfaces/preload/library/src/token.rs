@@ -1,13 +1,13 @@
 //! The bytes that identify an open file, also in another process.
 //!
-//! A token is the handle's length (4 bytes, little-endian), the handle, and for a file with data
-//! its identity, which proves the access that the open granted. If the highest bit of the length is set,
-//! the token ends with the instance of the file and its length (4 bytes). That is empty for the
-//! site's cluster. Release 0.3 wrote no instance.
+//! A token is the handle's length (4 bytes, little-endian, with the highest bit set), the handle,
+//! and for a file with data its identity, which proves the access that the open granted. It ends
+//! with the instance of the file, which is empty for the site's cluster, and its length (4 bytes).
 
 use bb_client::{FileIdentity, Handle};
 use bb_intercept::{Errno, Result};
 
+/// A library of release 0.5 that inherits the token finds the instance only with this bit.
 const HAS_INSTANCE: u32 = 1 << 31;
 
 pub fn encode(instance: &str, handle: &Handle, identity: Option<&FileIdentity>) -> Vec<u8> {
@@ -27,9 +27,6 @@ pub fn encode(instance: &str, handle: &Handle, identity: Option<&FileIdentity>) 
 
 /// The token without its instance, and that instance.
 fn split_instance(token: &[u8]) -> Option<(&[u8], &[u8])> {
-    if u32::from_le_bytes(*token.first_chunk()?) & HAS_INSTANCE == 0 {
-        return None;
-    }
     let (rest, len) = token.split_last_chunk()?;
     rest.split_at_checked(rest.len().checked_sub(u32::from_le_bytes(*len) as usize)?)
 }
@@ -39,7 +36,7 @@ pub fn instance(token: &[u8]) -> Option<&str> {
 }
 
 fn split(token: &[u8]) -> Option<(Handle, &[u8])> {
-    let token = split_instance(token).map_or(token, |(start, _)| start);
+    let (token, _) = split_instance(token)?;
     let (len, rest) = token.split_first_chunk()?;
     let (handle, identity) =
         rest.split_at_checked((u32::from_le_bytes(*len) & !HAS_INSTANCE) as usize)?;
