@@ -19,12 +19,9 @@ pub struct Selection<'a> {
     pub job: Option<&'a str>,
 }
 
-/// The transfers that `bbctl ops` lists. Older servers have none.
+/// The transfers that `bbctl ops` lists.
 pub async fn list(queue: &Queue<'_>, ended: bool, job: Option<&str>) -> Result<Vec<Entry>> {
-    let mut entries = match queue.list(ended).await {
-        Err(why) if why.errno() == Some(libc::EOPNOTSUPP) => Vec::new(),
-        entries => entries?,
-    };
+    let mut entries = queue.list(ended).await?;
     let is_unused_hint = |it: &Entry| it.plan.is_hint() && it.status.state() == State::Cancelled;
     entries.retain(|it| !is_pending_hint(it) && !is_unused_hint(it));
     entries.retain(|it| job.is_none_or(|job| job == it.job()));

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use bb_client::{ClusterMap, NodeUsage, Observer};
-use bb_proto::Code;
 use bb_proto::accounting::{AccountingQuery, AccountingReply, Row};
 
 use crate::output::{client_error, line};
@@ -57,11 +56,8 @@ impl ClusterUsage {
     /// A warning for each node that has not replied.
     pub fn missing(&self) -> Vec<String> {
         let warning = |usage: &NodeUsage| {
-            let why = match usage.reply.as_ref().err()? {
-                error if error.is(Code::Unsupported) => "is too old for accounting".to_owned(),
-                error => format!("did not reply ({})", line(&client_error(error))),
-            };
-            Some(format!("the figures are partial: node {} {why}", usage.node))
+            let why = line(&client_error(usage.reply.as_ref().err()?));
+            Some(format!("the figures are partial: node {} did not reply ({why})", usage.node))
         };
         self.0.iter().filter_map(warning).collect()
     }

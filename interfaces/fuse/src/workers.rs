@@ -250,10 +250,10 @@ fn run(
         client.set_coherent(true);
         client.set_outlives_programs();
         attach_caches(&client);
-        let root = client.lookup(Place::Path(b"/")).await.map_err(|error| match error.errno() {
-            libc::EOPNOTSUPP => "the servers are too old for a mount; upgrade them".to_owned(),
-            _ => format!("cannot read the root directory: {error}"),
-        })?;
+        let root = client
+            .lookup(Place::Path(b"/"))
+            .await
+            .map_err(|error| format!("cannot read the root directory: {error}"))?;
         let _ = connected.send(root.attributes.inode);
         let worker = Rc::new(Worker {
             index,

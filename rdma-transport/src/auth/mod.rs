@@ -69,7 +69,7 @@ pub type StepFuture<'a> = Pin<Box<dyn Future<Output = Result<Step, AuthError>> +
 /// A secret that only the two ends of one TLS session have.
 pub type Binding = [u8; 32];
 
-/// A statement of the accepting side that peers of protocol 21 take for a part of its nonce.
+/// A statement of the accepting side, which travels as a part of its nonce.
 pub type Mark = [u8; 8];
 
 /// One side of one exchange.

@@ -19,8 +19,7 @@ const LISTED_MAX: usize = 5;
 pub enum Owner {
     /// The marker has version 1 and names no cluster. The next server that starts names it.
     Unnamed,
-    /// The marker names a cluster, but still has version 1. Some
-    /// servers may have no [`NodeRecord`].
+    /// The marker names a cluster, but still has version 1. A server may have no [`NodeRecord`].
     Migrating(ClusterUuid),
     /// The marker names a cluster, and has version 2.
     Named(ClusterUuid),

@@ -134,7 +134,7 @@ fn counters(activity: &NodeActivity) -> Value {
     })
 }
 
-/// The counters of a server that is too old to report its activity.
+/// The counters of a server that has reported its status, but not its activity.
 fn status_counters(status: &NodeStatus) -> Option<Value> {
     let (traffic, devices) = (status.traffic.as_ref()?, &status.devices);
     let totals = Counters::of([

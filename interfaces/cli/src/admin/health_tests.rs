@@ -283,7 +283,7 @@ fn rebuild_findings_set_the_exit_status() {
 #[test]
 fn missing_authentication_is_a_warning_unless_all_addresses_are_loopback() {
     let mut view = view();
-    assert_eq!(summary(&view), (0, vec![]), "an older server does not report its method");
+    assert_eq!(summary(&view), (0, vec![]), "a status without the method");
     for report in &mut view.reports {
         report.status.as_mut().unwrap().authenticates = Some(false);
     }
@@ -443,7 +443,7 @@ fn exhausted_space_is_a_warning_and_degrades_the_cluster_if_writers_wait() {
             status.devices = vec![device(status.node * 2 - 1), device(status.node * 2)];
         }
     };
-    assert_eq!(kinds(&|_| {}), "", "older servers report no free space");
+    assert_eq!(kinds(&|_| {}), "", "a status without free space");
     assert_eq!(kinds(&fill_nodes_up_to(0)), "");
     assert_eq!(kinds(&fill_nodes_up_to(1)), r#""devices_full" [1]"#);
     assert_eq!(kinds(&fill_nodes_up_to(2)), r#""buffer_full" [1,2]"#);

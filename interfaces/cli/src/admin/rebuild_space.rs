@@ -26,7 +26,7 @@ pub(super) async fn query(
         let kind = Kind::RebuildDemand;
         observer.request::<_, RebuildDemand>(&report.address, kind, &question, SCAN_TIMEOUT)
     });
-    // Without all replies, as from older servers, only the totals are compared.
+    // Without all replies, only the totals are compared.
     let replies: Result<Vec<_>, _> = join_all(calls).await.into_iter().collect();
     let total = RebuildDemand { bytes: held_bytes, ..RebuildDemand::default() };
     let demand = replies.map_or(total, RebuildDemand::sum);

@@ -123,13 +123,9 @@ impl Pass {
     ) -> Result<Vec<ScrubProgressReply>, CommandError> {
         let mut calls = Vec::new();
         for report in view.reports.iter().filter(|report| view.map.is_active(report.node)) {
-            let Ok(status) = &report.status else { continue };
-            // An older server would close the connection on the unknown request.
-            if status.scrub.is_none() {
-                let text = format!("node {} runs a release without scrub; upgrade it", report.node);
-                return Err(CommandError::new(libc::EOPNOTSUPP, text));
+            if report.status.is_ok() {
+                calls.push(self.poll_node(observer, &report.address));
             }
-            calls.push(self.poll_node(observer, &report.address));
         }
         let mut replies = Vec::new();
         for reply in join_all(calls).await {

@@ -12,7 +12,7 @@ pub(super) const NAME: &str = "marker";
 
 const MAGIC: u64 = u64::from_le_bytes(*b"BBMARKER");
 const VERSION: u32 = 2;
-/// Releases that write this version ignore `cluster`, and stop syncing if they read a newer one.
+/// The version of a marker whose `cluster` is zero, or whose migration has not ended.
 const VERSION_UNNAMED: u32 = 1;
 
 /// The marker's layout: 64 bytes.

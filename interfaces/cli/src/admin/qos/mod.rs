@@ -8,8 +8,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use bb_client::{Error, Observer};
+use bb_proto::Kind;
 use bb_proto::qos::{RuleChange, RulesReply, RulesRequest, Scope, Subject};
-use bb_proto::{Code, Kind};
 use bb_runtime::Rt;
 use bb_staging::error::explain_refusal;
 use bb_staging::paths::{self, Effect};
@@ -158,13 +158,6 @@ async fn send(
                 }));
             }
             Ok(reply) => return Some(Ok(reply)),
-            Err(error) if error.is(Code::Unsupported) => {
-                let why = format!(
-                    "all servers must first run this release, but node {} runs an older one",
-                    node.id
-                );
-                return Some(Err(CommandError::new(libc::EOPNOTSUPP, why)));
-            }
             Err(error) => why = explain_refusal(&error).to_string(),
         }
         if rt.now() >= deadline {

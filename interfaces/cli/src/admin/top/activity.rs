@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 
 use crate::admin::POLL_TIMEOUT;
 
-/// Queries the nodes that replied in `view`, by node id. Older servers are omitted.
+/// Queries the nodes that replied in `view`, by node id. A node that fails is omitted.
 pub async fn fetch(
     observer: &Observer,
     view: &ClusterView,

@@ -1,5 +1,5 @@
 //! The figures of one interval, from which the screen, the text, the JSON and `ime-monitor` are
-//! all formatted. A figure is `None` if the node did not reply or is too old to report it.
+//! all formatted. A figure is `None` if the node did not reply.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +27,7 @@ pub struct Snapshot {
     pub problems: Vec<String>,
     /// The progress of a rebuild and of a rebalance, unless they have ended.
     pub progress: Vec<String>,
-    /// False if all servers that replied are too old to report their activity.
+    /// False if no server replied to the request for its activity.
     pub has_activity: bool,
     /// The waits for QoS rules.
     pub throttled: Vec<bb_proto::qos::Throttled>,
@@ -89,7 +89,7 @@ pub struct Space {
 }
 
 impl Space {
-    /// Older servers do not report `free_bytes`.
+    /// `free_bytes` is optional on the wire.
     fn new(capacity_bytes: u64, used_bytes: u64, free_bytes: Option<u64>) -> Self {
         let free_bytes = free_bytes.unwrap_or(capacity_bytes.saturating_sub(used_bytes));
         Self { capacity_bytes, used_bytes, free_bytes }

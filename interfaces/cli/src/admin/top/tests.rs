@@ -162,23 +162,6 @@ fn restarted_counters_give_no_rate_for_one_interval() {
 }
 
 #[test]
-fn older_server_has_throughput_but_no_operations() {
-    let old = |seconds| {
-        let mut view = loaded(seconds);
-        let status = status(&mut view, 1);
-        (status.traffic, status.engine) = (None, None);
-        for device in &mut status.devices {
-            (device.traffic, device.in_flight, device.free_bytes) = (None, None, None);
-        }
-        view
-    };
-    let text = Page::from(&snapshot(&[old(10), old(14)])).text();
-    let lines: Vec<String> = text.lines().map(words).collect();
-    assert_eq!(lines[4], "1 active - 200M - - 100M - - 76 10 5 - - 1.5G 0 n1:1", "{text}");
-    assert_eq!(lines[10], "1 300M 2.0M 32M - - - - 10 3.0ms - - - -", "{text}");
-}
-
-#[test]
 fn node_without_a_reply_has_no_figures_and_resumes_with_the_right_rate() {
     let down = || {
         let mut view = loaded(12);

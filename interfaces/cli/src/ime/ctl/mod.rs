@@ -145,7 +145,7 @@ impl Ctl {
         if self.sync && self.recursive {
             for root in roots.iter().filter(|root| local::as_path(root).is_dir()) {
                 match ioctl::send(root, command) {
-                    // A mount of an older release has no write-back trees. The walk reports a denial.
+                    // A directory accepts only a sync. The walk reports a denial.
                     Err(error)
                         if matches!(
                             error.errno(),

@@ -116,7 +116,7 @@ fn node_that_gets_its_vote_back_does_not_restart() {
     });
 }
 
-/// Hides the domains from a client, as if it were of an earlier release.
+/// Hides the domains from a client, as if its map were outdated.
 struct WithoutDomains(Rc<dyn Caller>);
 
 impl Caller for WithoutDomains {
