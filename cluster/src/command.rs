@@ -172,21 +172,6 @@ impl ClusterMap {
         self.command_version >= FORMAT_11_VERSION
     }
 
-    /// Whether every node can read stored format 12.
-    pub const fn has_format_12(&self) -> bool {
-        self.command_version >= FORMAT_12_VERSION
-    }
-
-    /// Whether every node can read stored format 13.
-    pub const fn has_format_13(&self) -> bool {
-        self.command_version >= FORMAT_13_VERSION
-    }
-
-    /// Whether every node can read stored format 19, and serves claims.
-    pub const fn has_format_19(&self) -> bool {
-        self.command_version >= FORMAT_19_VERSION
-    }
-
     /// Whether every node can read stored format 21, and retains the data of replaced files.
     pub const fn has_format_21(&self) -> bool {
         self.command_version >= FORMAT_21_VERSION
