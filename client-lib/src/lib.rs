@@ -36,9 +36,8 @@ pub use accounting::counters::Counters;
 pub use accounting::usage::Meter;
 pub use accounting::usage_query::NodeUsage;
 pub use bb_cluster::{
-    Apart, ClusterMap, DeviceEntry, DeviceState, FailureDomain, NodeEntry, NodeState,
-    PartitionEntry, Redundancy, candidates, layout_over, parse_slice, redundancy, slice_label,
-    slice_labels,
+    ClusterMap, DeviceEntry, DeviceState, FailureDomain, NodeEntry, NodeState, PartitionEntry,
+    Redundancy, candidates, layout_over, parse_slice, redundancy, slice_label, slice_labels,
 };
 #[cfg(feature = "mutants")]
 pub use bb_mutants::Mutant;
