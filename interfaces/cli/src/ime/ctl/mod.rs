@@ -145,12 +145,8 @@ impl Ctl {
         if self.sync && self.recursive {
             for root in roots.iter().filter(|root| local::as_path(root).is_dir()) {
                 match ioctl::send(root, command) {
-                    // A directory accepts only a sync. The walk reports a denial.
-                    Err(error)
-                        if matches!(
-                            error.errno(),
-                            Some(libc::EISDIR | libc::EPERM | libc::EACCES)
-                        ) => {}
+                    // The walk reports a denial.
+                    Err(error) if matches!(error.errno(), Some(libc::EPERM | libc::EACCES)) => {}
                     Err(error) => local.fail(error.cannot(doing, root)),
                     Ok(_) => {}
                 }
