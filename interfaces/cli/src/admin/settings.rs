@@ -55,8 +55,7 @@ fn name_parser() -> impl TypedValueParser<Value = &'static Setting> {
     static UNDERSCORED: LazyLock<Vec<String>> =
         LazyLock::new(|| SETTINGS.iter().map(|setting| setting.name.replace('-', "_")).collect());
     let names = SETTINGS.iter().zip(UNDERSCORED.iter()).map(|(setting, underscored)| {
-        let aliases = setting.aliases.iter().copied().chain([underscored.as_str()]);
-        PossibleValue::new(setting.name).help(setting.help).aliases(aliases)
+        PossibleValue::new(setting.name).help(setting.help).alias(underscored.as_str())
     });
     PossibleValuesParser::new(names).try_map(|name| setting_named(&name).ok_or("unknown setting"))
 }
@@ -260,8 +259,8 @@ mod tests {
     }
 
     #[test]
-    fn names_have_aliases_underscores_and_any_letter_case() {
-        for name in ["metadata-backups", "Metadata_Backups", "BACKUPS"] {
+    fn names_accept_underscores_and_any_letter_case() {
+        for name in ["metadata-backups", "Metadata_Backups"] {
             let matches =
                 Get::augment_args(clap::Command::new("get")).try_get_matches_from(["get", name]);
             let setting = matches.expect("valid").remove_one::<&Setting>("name");
