@@ -120,8 +120,7 @@ pub enum CallError {
 
 /// The value of a [`Code::Busy`] failure whose cause is a limit on connections.
 pub(crate) const CONNECTION_LIMIT: u64 = 1;
-/// The request id of the reply with which a server asks a client to close the connection. Older
-/// clients ignore it as a duplicate.
+/// The request id of the reply with which a server asks a client to close the connection.
 pub(crate) const CLOSE_NOTICE: u64 = 0;
 
 /// An empty ping only tests a connection. It does not count as use, so it cannot protect an idle

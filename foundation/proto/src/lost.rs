@@ -87,8 +87,7 @@ pub struct LostRange {
 
 impl LostRange {
     /// The range has data from before the rollback of its partition, and may have been overwritten
-    /// since. It is readable once the loss is accepted. The client library exports [`Damage`], so
-    /// that cannot gain a variant.
+    /// since. It is readable once the loss is accepted.
     pub const OUTDATED: i32 = 4;
 }
 

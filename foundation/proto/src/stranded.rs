@@ -156,7 +156,7 @@ pub struct RecoverableFile {
     /// A [`Cause`].
     #[prost(enumeration = "Cause", tag = "2")]
     pub cause: i32,
-    /// The file's owner, unless it was last seen by a server of release 0.4 or earlier.
+    /// The file's owner, unless its stored record has none.
     #[prost(message, optional, tag = "3")]
     pub owner: Option<FileOwner>,
     /// For retained data: the time until it is dropped, in seconds.

@@ -140,8 +140,7 @@ pub struct NodeStatus {
 }
 
 impl NodeStatus {
-    /// Whether the node serves, but has not yet confirmed that it has all its blocks. The client
-    /// library exports this struct, so it cannot gain a field for that.
+    /// Whether the node serves, but has not yet confirmed that it has all its blocks.
     pub const fn is_checking_blocks(&self) -> bool {
         self.has_lease && !self.has_joined
     }
