@@ -1,5 +1,5 @@
 //! The memory budgets of writes and reads. The write buffer and the read-ahead grow beyond their
-//! configured sizes while a stream's rate and latency need that, and shrink afterwards (decision 71).
+//! configured sizes while a stream's rate and latency need that, and shrink afterwards (decision 27).
 //!
 //! The pool always grows first, and by at least as much. The configured part of it therefore stays
 //! as free as without growth. See invariant 14 (no deadlock when full).

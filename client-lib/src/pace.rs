@@ -1,4 +1,4 @@
-//! Sizes a window from the measured rate and latency of a stream (decision 71).
+//! Sizes a window from the measured rate and latency of a stream (decision 27).
 
 use std::cell::Cell;
 use std::time::Duration;

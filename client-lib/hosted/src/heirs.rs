@@ -1,6 +1,6 @@
 //! Keeps a file open for the *heirs* of the process that has opened it: the processes and programs
 //! that have inherited its descriptor. An heir opens the file only on first use, and the servers
-//! would delete an unlinked file before that. See decision 41.
+//! would delete an unlinked file before that. See decision 35.
 
 use std::os::fd::OwnedFd;
 use std::sync::{Mutex, MutexGuard, PoisonError};

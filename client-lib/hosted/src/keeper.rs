@@ -1,5 +1,5 @@
 //! The *keeper*: a process that keeps files open for their heirs after the process that opened them
-//! has exited or called exec. See decision 41.
+//! has exited or called exec. See decision 35.
 //!
 //! The keeper is `/bin/sh` with this library preloaded, whose constructor never returns. It thus
 //! needs no program of its own. It reads its order from a socket, and replies with one byte once the

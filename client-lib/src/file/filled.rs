@@ -1,5 +1,5 @@
 //! Lets another thread copy a large write into the client's own buffers, which then become the
-//! blocks of a parity group. The mount thus copies a write only once (decision 71).
+//! blocks of a parity group. The mount thus copies a write only once (decision 27).
 
 use std::ops::Range;
 use std::pin::pin;

@@ -1,4 +1,4 @@
-//! Spreads a fast client's copies, parity, checksums and encryption over several cores (decision 71). The jobs
+//! Spreads a fast client's copies, parity, checksums and encryption over several cores (decision 27). The jobs
 //! make no decisions, so the simulator runs the same protocol without threads.
 
 mod shared_work;

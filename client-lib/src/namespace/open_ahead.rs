@@ -1,4 +1,4 @@
-//! Looks up a file and opens it with one request. See decision 72.
+//! Looks up a file and opens it with one request. See decision 53.
 
 use bb_proto::accounting::Call;
 use bb_proto::meta::NamespaceOp;

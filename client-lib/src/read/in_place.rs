@@ -1,4 +1,4 @@
-//! Large reads whose blocks arrive in the caller's memory (decision 71).
+//! Large reads whose blocks arrive in the caller's memory (decision 27).
 //!
 //! A read is cut into parts. Whole segments that are not cached get a redirected request. All other
 //! parts, and those whose request fails, take the general path.

@@ -1,4 +1,4 @@
-//! Lends a program's memory to the transport, so that a reply needs no copy (decision 71).
+//! Lends a program's memory to the transport, so that a reply needs no copy (decision 27).
 //!
 //! The request keeps its pool buffer, and a [`Redirect`] travels with that. A provider that cannot
 //! use the redirect fills the pool buffer. The CPU accesses the lent memory only under a lock, so

@@ -66,7 +66,7 @@ enum Attempt {
 type Candidates = BTreeMap<Fid, (TruncateEpoch, Instant)>;
 
 /// Decides when the records of a shard's files are removed.
-pub(super) struct Evictions {
+pub struct Evictions {
     ctx: FileContext,
     records: Rc<Records>,
     opens: Rc<Opens>,

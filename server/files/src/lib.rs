@@ -31,7 +31,6 @@
 //! | `external_change` | detecting out-of-band changes at open and stat |
 //! | `holds` | recalling the answers of cached trees for a change |
 //! | `write_back` | the calls of the host of write-back trees |
-//! | `public` | the calls of other crates that a single part serves |
 //! | `buffered` | listing the files that have data in the buffer |
 //! | `stranded` | listing and discarding the data that no name reaches |
 //! | `lost` | the data that more than K failures have made unreadable |
@@ -60,7 +59,6 @@ mod lock_table;
 pub mod lost;
 pub mod opens;
 mod overwritten;
-mod public;
 mod racing_opens;
 mod records;
 mod removal_turns;

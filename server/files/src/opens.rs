@@ -180,7 +180,7 @@ impl Opens {
     }
 
     /// True if the file is known to be open for writing.
-    pub(crate) fn has_writer(&self, fid: Fid) -> bool {
+    pub fn has_writer(&self, fid: Fid) -> bool {
         self.any(fid, |open| open.rights.allows(Rights::WRITE))
     }
 
@@ -228,7 +228,7 @@ impl Opens {
 
     /// Waits until no open holds off writers. The caller has registered its open, so no new hold
     /// begins. A hold keeps a file unchanged between a lookup that opens it and the open(2) that
-    /// follows. See decision 72.
+    /// follows. See decision 53.
     pub(crate) async fn await_holds(&self, rt: &Rt, fid: Fid) {
         let holds = |open: &Open| {
             open.opener.is_some_and(|opener| rt.cached_now() < opener.holds_writers_until)

@@ -30,7 +30,7 @@ struct Marked {
 }
 
 /// The overwritten files of a shard that wait for their sync.
-pub(crate) struct Overwritten {
+pub struct Overwritten {
     rt: Rt,
     opens: Rc<Opens>,
     files: RefCell<BTreeMap<Fid, Marked>>,

@@ -47,18 +47,26 @@ use super::successors::{OwnedPath, Successors};
 /// Serves the files of this node's partitions. Its parts have all the state.
 pub struct FileService {
     pub(super) ctx: FileContext,
-    pub(super) opens: Rc<Opens>,
+    /// The open files.
+    pub opens: Rc<Opens>,
     dir_sync: Rc<DirSync>,
-    pub(super) records: Rc<Records>,
-    pub(super) appends: Appends,
+    /// The file records and their locks.
+    pub records: Rc<Records>,
+    /// The appends.
+    pub appends: Appends,
     advisory: AdvisoryLocks,
-    pub(super) claims: Rc<Claims>,
-    pub(super) evictions: Rc<Evictions>,
+    /// The claims on byte ranges.
+    pub claims: Rc<Claims>,
+    /// The eviction of records.
+    pub evictions: Rc<Evictions>,
     pub(super) removals: Rc<Removals>,
     removal_turns: RemovalTurns,
-    pub(super) drops: Rc<Drops>,
-    pub(super) successors: Rc<Successors>,
-    pub(super) overwritten: Rc<Overwritten>,
+    /// The drops of deleted files.
+    pub drops: Rc<Drops>,
+    /// The search for the successors of removed files.
+    pub successors: Rc<Successors>,
+    /// The overwritten files.
+    pub overwritten: Rc<Overwritten>,
     /// How long clients have to reclaim their opens, which is also the lease of a session.
     grace: Duration,
 }

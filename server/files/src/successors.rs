@@ -107,7 +107,7 @@ impl<'a> OwnedPath<'a> {
 }
 
 /// The keys that a shard has received.
-pub(super) struct Successors {
+pub struct Successors {
     rt: Rt,
     overwritten: Rc<Overwritten>,
     /// The keys for the next search.

@@ -94,11 +94,6 @@ impl Throttle {
         !is_paced(&request.header) || request.peer.user(0) != 0
     }
 
-    /// The payer of a request with a capability.
-    pub async fn file_payer(&self, request: &Incoming) -> Payer {
-        payer_of(request)
-    }
-
     /// Admits a request that moves file data.
     pub async fn admit_data(&self, request: &Incoming) -> Result<Admitted, Failure> {
         let header = &request.header;

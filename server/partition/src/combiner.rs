@@ -1,4 +1,4 @@
-//! Combines the commits of a shared file's writers into one mutation (decision 37).
+//! Combines the commits of a shared file's writers into one mutation (decision 7).
 //!
 //! With many ranks, each parity group brings a fragment or two to every partition at the write
 //! front. Logging and replicating such a commit costs more than applying it.

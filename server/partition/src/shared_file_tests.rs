@@ -108,11 +108,10 @@ fn thin_commit(fid: Fid, at: PartitionId, session: u64, number: u32) -> Commit {
 }
 
 #[test]
-fn thin_commits_share_mutations_only_between_writers_and_after_the_upgrade() {
+fn thin_commits_share_mutations_only_between_writers() {
     // The first commit goes alone, and the others overflow one batch.
-    for (writers, command_version, mutations) in [(200, 8, 3), (1, 8, 200), (200, 7, 200)] {
+    for (writers, mutations) in [(200, 3), (1, 200)] {
         simulate(1, |world| async move {
-            world.map.borrow_mut().command_version = command_version;
             let (node, fid, at) = shared_file(&world).await;
             let commit = |n: u32| thin_commit(fid, at, 1 + u64::from(n % writers), n);
             let commits: Vec<_> = (0..200).map(commit).collect();
@@ -133,7 +132,6 @@ fn thin_commits_share_mutations_only_between_writers_and_after_the_upgrade() {
 #[test]
 fn combined_commits_keep_their_own_outcomes() {
     simulate(1, |world| async move {
-        world.map.borrow_mut().command_version = 8;
         let (node, fid, at) = shared_file(&world).await;
         let [first, cancelled, repeated] = [1, 2, 3].map(|n| thin_commit(fid, at, n.into(), n));
         node.commit(at, &first).await.unwrap();

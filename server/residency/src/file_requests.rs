@@ -260,7 +260,7 @@ impl ResidencyService {
             return path.to_vec();
         }
         let Some(key) = &job.key else { return Vec::new() };
-        let found = self.ctx.bfs.path_of(&self.files.bfs_handle(key));
+        let found = self.ctx.bfs.path_of(&self.files.records.bfs_handle(key));
         let found = self.ctx.rt.timeout(PATH_TIMEOUT, found).await;
         found.ok().and_then(Result::ok).flatten().unwrap_or_default()
     }

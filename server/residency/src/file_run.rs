@@ -193,7 +193,7 @@ impl FileRunner {
         let is_long = || job.record().is_ok_and(|record| record.size > BRIEF_BYTES_MAX);
         if job.requester.borrow().is_some()
             && (self.ctx.shared.rules_stamp().has_paths() || is_long())
-            && let Some(path) = self.files.current_path(&job.partition, job.fid).await
+            && let Some(path) = self.files.records.current_path(&job.partition, job.fid).await
             && let Some(requester) = job.requester.borrow_mut().as_mut()
         {
             requester.path = path;
@@ -243,7 +243,7 @@ impl FileRunner {
         if self.ctx.bfs.properties().has_layouts && self.files.may_be_large(&job.partition, job.fid)
         {
             // The writes report a file that cannot be reached.
-            let _ = self.ctx.bfs.prepare_layout(&self.files.bfs_handle(&record.key)).await;
+            let _ = self.ctx.bfs.prepare_layout(&self.files.records.bfs_handle(&record.key)).await;
         }
         if let Some(intent) = session.intent {
             match self.sync_small(job, &intent, synced.clone()).await {
@@ -293,7 +293,7 @@ impl FileRunner {
     /// Logs [`FileChange::SetSynced`] without waiting. If the record is lost, the file only counts
     /// as unsynced.
     async fn note_synced(&self, job: &FileJob, synced: Option<FileChange>) {
-        let holds = job.record().is_ok() && !self.files.has_writer(job.fid);
+        let holds = job.record().is_ok() && !self.files.opens.has_writer(job.fid);
         let Some(change) = synced.filter(|_| holds) else { return };
         let mutation = Mutation::File(FileMutation { fid: job.fid, change });
         let _ = job.partition.submit_unawaited(ServiceClass::Reclaim, mutation).await;
@@ -305,7 +305,7 @@ impl FileRunner {
         assert!(job.started.get(), "a sync session begins only in its job's turn");
         let process = self.ctx.shared.process();
         self.retry_while_busy(job, async || {
-            let _lock = self.files.lock(job.fid).await;
+            let _lock = self.files.records.lock(job.fid).await;
             let mut keep = None;
             if !job.resumed {
                 self.publishing.claim_backing(&self.files, job).await?;
@@ -345,7 +345,7 @@ impl FileRunner {
             let synced =
                 checked.await.unwrap_or(if whole { Synced::Completely } else { Synced::Partly });
             let ended = {
-                let _lock = self.files.lock(job.fid).await;
+                let _lock = self.files.records.lock(job.fid).await;
                 self.try_end_session(job, whole, synced).await
             };
             match ended {
@@ -377,7 +377,7 @@ impl FileRunner {
         synced: Synced,
     ) -> Result<Result<(), Failure>, Failure> {
         let record = job.record()?;
-        let bfs_handle = self.files.bfs_handle(&record.key);
+        let bfs_handle = self.files.records.bfs_handle(&record.key);
         let bfs = &self.ctx.bfs;
         self.check_bfs_for(job).await?;
         let mut attributes_set = Ok(());
@@ -464,7 +464,7 @@ impl FileRunner {
         self.check_bfs_for(job).await?;
         let (record, found) = self
             .retry_while_busy(job, async || {
-                let _lock = self.files.lock(job.fid).await;
+                let _lock = self.files.records.lock(job.fid).await;
                 // This stat precedes the check. A change in between then shows as a newer ctime.
                 let before = job.quiescent_record()?;
                 let found = self.stat(&before).await?;
@@ -580,7 +580,7 @@ impl FileRunner {
 
     /// Returns the file's attributes on the BFS.
     async fn stat(&self, record: &FileRecord) -> Result<Attributes, Failure> {
-        let bfs_handle = self.files.bfs_handle(&record.key);
+        let bfs_handle = self.files.records.bfs_handle(&record.key);
         let found = self.ctx.retry_if_stale(|| self.ctx.bfs.stat(&bfs_handle)).await;
         found.map_err(|error| error::from_bfs(&error, "stat"))
     }

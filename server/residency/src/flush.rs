@@ -83,7 +83,7 @@ impl ResidencyService {
     }
 
     async fn flush(self: &Rc<Self>, progress: &RefCell<FlushProgress>) {
-        self.files.finish_postponed_drops().await;
+        self.files.drops.finish_postponed_drops().await;
         let partitions: Vec<_> =
             self.partitions.all().into_iter().map(|p| (p.tenure(), p)).collect();
         let files = partitions.iter().flat_map(|(_, partition)| {
@@ -120,7 +120,7 @@ impl ResidencyService {
         // A writer that has not closed the file may not have reported its size. A failure here
         // fails the sync too.
         if record.rare().truncating.is_none() {
-            let _ = self.files.raise_to_regions(partition, fid, &record).await;
+            let _ = self.files.records.raise_to_regions(partition, fid, &record).await;
         }
         let op = self.queue.new_op();
         let mut job = FileJob::new(op, fid, partition.clone(), Kind::Sync, Range::ALL);

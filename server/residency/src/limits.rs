@@ -93,7 +93,7 @@ impl Limits {
         if !matches!(message.residency(), Kind::Sync | Kind::Prestage) {
             return None;
         }
-        let payer = Box::pin(self.throttle.file_payer(request)).await;
+        let payer = bb_context::payer::payer_of(request);
         let uid = request.peer.user(message.uid.unwrap_or(payer.uid));
         let job = clipped(&message.job, JOB_BYTES_MAX).to_owned();
         Some(Requester {

@@ -57,7 +57,7 @@ impl Publishing {
         let Some(trees) = self.trees.get().filter(|_| record.key.tree().is_some()) else {
             return Ok(());
         };
-        trees.clone().claim_file(files.bfs_handle(&record.key)).await?;
+        trees.clone().claim_file(files.records.bfs_handle(&record.key)).await?;
         // The file was rewritten since its conflict, and the tree keeps the other version beside it.
         if record.rare().conflict && record.stamp.size == 0 {
             job.change_file(bb_partition::file::FileChange::SetConflict { conflict: false })
@@ -81,8 +81,11 @@ impl Publishing {
         let is_first = waiting.borrow_mut().insert(job.fid);
         assert!(is_first, "one sync of a file runs at a time");
         began.notify_all();
-        let published =
-            unless_cancelled(job, trees.clone().publish_file(files.bfs_handle(&record.key))).await;
+        let published = unless_cancelled(
+            job,
+            trees.clone().publish_file(files.records.bfs_handle(&record.key)),
+        )
+        .await;
         waiting.borrow_mut().remove(&job.fid);
         published?
     }
@@ -122,7 +125,7 @@ impl ResidencyService {
                 return Ok(0);
             };
             if record.rare().truncating.is_none() {
-                let _ = self.files.raise_to_regions(partition, fid, &record).await;
+                let _ = self.files.records.raise_to_regions(partition, fid, &record).await;
             }
             let mut job =
                 FileJob::new(self.queue.new_op(), fid, partition.clone(), Kind::Sync, Range::ALL);

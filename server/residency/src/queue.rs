@@ -95,7 +95,7 @@ impl OperationQueue {
             job.syncs_ahead.replace(self.requested_syncs.ahead_of(&job));
         }
         let (this, runner, running) = (self.clone(), runner.clone(), job.clone());
-        let hold = self.files.hold(&job.partition, job.fid);
+        let hold = self.files.evictions.hold(&job.partition, job.fid);
         // Line up now, because tasks may start in any order. A recovered sync that overtook the
         // file's open sync session would wait for it forever.
         let is_engine_purge = job.origin == Origin::Engine && job.residency == Kind::Purge;

@@ -202,7 +202,7 @@ impl BackingReader {
                 state.files.truncate_state(fid, TruncateEpoch(record.epoch.0.saturating_sub(1)));
             let truncate = truncates.filter(|terms| terms.truncating).map(|terms| terms.size);
             return Ok(ReadThroughState {
-                bfs_handle: self.files.bfs_handle(&record.key),
+                bfs_handle: self.files.records.bfs_handle(&record.key),
                 region_log2: u32::from(record.region_log2),
                 zeros_from: truncate.unwrap_or(u64::MAX),
             });

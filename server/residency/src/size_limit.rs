@@ -10,7 +10,7 @@ use super::file_jobs::FileJob;
 /// The offset up to which the backing file system accepts a file's data. Its limit can differ
 /// between files, so a file may already be larger there.
 pub(super) fn syncable_bytes(files: &FileService, record: &FileRecord) -> u64 {
-    files.size_limit(record).bytes().max(record.stamp.size)
+    files.records.size_limit(record).bytes().max(record.stamp.size)
 }
 
 /// Fails with `EFBIG` if the sync has left out a part of its range.

@@ -99,7 +99,7 @@ impl Shard {
     }
 
     /// Every branch is boxed, so that a small read does not pay for the two kilobytes of a commit's
-    /// state. The services of other crates return boxed futures (decision 66).
+    /// state. The services of other crates return boxed futures (decision 20).
     async fn route(self: &Rc<Self>, request: Incoming) -> Result<Response, Failure> {
         let kind = request.header.kind;
         match kind.caller() {
@@ -148,12 +148,14 @@ impl Shard {
                     let reply = if kind == Kind::Commit {
                         self.files.commit(&self.partitions, request).await
                     } else {
-                        self.files.serve_append(&self.partitions, request).await
+                        self.files.appends.serve_append(&self.partitions, request).await
                     };
                     self.check_accepts_writes(role)?;
                     reply
                 }
-                Kind::RegionEnd => self.files.serve_region_end(&self.partitions, &request).await,
+                Kind::RegionEnd => {
+                    self.files.appends.serve_region_end(&self.partitions, &request).await
+                }
                 Kind::CommitBatch => {
                     boxed(|| super::commit_batch::serve(self.clone(), request)).await
                 }
@@ -185,10 +187,10 @@ impl Shard {
                 }
             },
             Handler::Files if kind == Kind::Rotation => {
-                self.files.serve_rotation(&self.partitions, &request)
+                self.files.successors.serve_rotation(&self.partitions, &request)
             }
             Handler::Files if kind == Kind::ClaimHandover => {
-                self.files.serve_claim_handover(&request)
+                self.files.claims.serve_claim_handover(&request)
             }
             Handler::Files => {
                 let partition = self.partitions.addressed(&request.header)?;

@@ -1,4 +1,4 @@
-//! Leases on directories outside trees. See invariant 32 (directory leases) and decision 55.
+//! Leases on directories outside trees. See invariant 32 (directory leases) and decision 53.
 //!
 //! A *holder* is a mount. It may reuse the result of a lookup while it has leases on both the
 //! directory that it has found and that directory's parent. No message ends a lease early: a change

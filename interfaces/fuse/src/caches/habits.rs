@@ -1,4 +1,4 @@
-//! Predicts whether a thread looks up a file in order to read it. See decision 72.
+//! Predicts whether a thread looks up a file in order to read it. See decision 53.
 
 use std::collections::BTreeMap;
 

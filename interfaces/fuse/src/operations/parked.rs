@@ -1,4 +1,4 @@
-//! Files that a lookup has opened for the open that follows it. See decision 72.
+//! Files that a lookup has opened for the open that follows it. See decision 53.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

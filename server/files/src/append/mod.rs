@@ -29,7 +29,7 @@ use crate::records::Records;
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves the appends to the files that end in a shard's regions.
-pub(crate) struct Appends {
+pub struct Appends {
     ctx: FileContext,
     records: Rc<Records>,
     /// Serializes the appends to each file.

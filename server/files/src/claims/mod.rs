@@ -40,12 +40,11 @@ use crate::records::Records;
 #[cfg(test)]
 mod tests;
 
-pub use handover::SuccessorStops;
 pub(crate) use requests::writes_unclaimed;
 pub(crate) use table::ClaimTable;
 
 /// Grants, recalls and breaks the claims on a shard's files.
-pub(crate) struct Claims {
+pub struct Claims {
     ctx: FileContext,
     records: Rc<Records>,
     opens: Rc<Opens>,

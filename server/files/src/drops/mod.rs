@@ -35,7 +35,7 @@ const UNREACHABLE_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(32);
 const BACKGROUND_TASKS_MAX: u64 = 16;
 
 /// The drops of a shard's files.
-pub(crate) struct Drops {
+pub struct Drops {
     ctx: FileContext,
     records: Rc<Records>,
     opens: Rc<Opens>,

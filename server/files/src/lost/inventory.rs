@@ -187,7 +187,8 @@ impl LostService {
         let has_other_regions = record.is_registered(RegionIndex(1)) || record.runs.len() > 1;
         let is_unsynced = first.is_some_and(Region::has_unsynced)
             || record.size != record.stamp.size
-            || has_other_regions && (record.may_have_unsynced_data() || self.files.has_writer(fid));
+            || has_other_regions
+                && (record.may_have_unsynced_data() || self.files.opens.has_writer(fid));
         let handle = || BfsHandle { bfs: Vec::new(), ..self.files.records.bfs_handle(&record.key) };
         is_unsynced.then(|| UnsyncedFile {
             fid: fid.into(),

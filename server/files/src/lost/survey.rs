@@ -95,7 +95,7 @@ impl LostService {
             }
             // A writer reports its size and mtime only at fsync or close, which must not succeed
             // for data that then reads as zeros.
-            let is_written = self.files.has_writer(fid);
+            let is_written = self.files.opens.has_writer(fid);
             if record.rare().dropping || !(is_written || record.may_have_unsynced_data()) {
                 continue;
             }

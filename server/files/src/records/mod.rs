@@ -42,7 +42,7 @@ use crate::context::FileContext;
 use crate::opens::{FileLock, FileLocks, Opens};
 
 /// The file records of a shard's partitions.
-pub(crate) struct Records {
+pub struct Records {
     ctx: FileContext,
     /// Only read here: a file's state tells whether it is open.
     opens: Rc<Opens>,

@@ -1,4 +1,4 @@
-//! Serves a lookup that also opens its file for reading. See decision 72.
+//! Serves a lookup that also opens its file for reading. See decision 53.
 
 use bb_bfs::anchor::anchored;
 use bb_bfs::{FoundFile, ReaderLookup};

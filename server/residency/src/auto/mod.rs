@@ -115,7 +115,7 @@ impl ResidencyService {
                     .set(space.devices.iter().any(|(_, (capacity, free))| *free < capacity / 8));
                 let thresholds = Thresholds::of(&self.ctx.shared.map().policy());
                 let is_full = self.has_full_device.get() || space.is_metadata_tight();
-                self.files.set_space_needed(is_full && !thresholds.purges());
+                self.files.drops.set_space_needed(is_full && !thresholds.purges());
                 if thresholds.are_off() {
                     self.schedule.follow(None, thresholds);
                     rt.sleep(IDLE_INTERVAL).await;
@@ -138,7 +138,7 @@ impl ResidencyService {
 
     /// Syncs the files that have overwritten a saved version.
     fn sync_overwritten(&self) {
-        for (partition, fid) in self.files.take_overwritten() {
+        for (partition, fid) in self.files.overwritten.take_overwritten() {
             if self.aging.sync_age().is_some() {
                 let mut job =
                     FileJob::new(self.queue.new_op(), fid, partition, Residency::Sync, Range::ALL);

@@ -91,7 +91,7 @@ impl PinnedCount {
                 cost +=
                     REGION_COST * requests * record.runs.iter().map(|run| run.regions).sum::<u32>();
                 // A file with an unavailable region is left out.
-                let held = self.files.count(fid, &record).await.unwrap_or_default();
+                let held = self.files.records.count(fid, &record).await.unwrap_or_default();
                 bytes += held.dirty + held.pending + held.clean + held.deletable;
                 if has_slices && held.fragments > 0 {
                     let name =

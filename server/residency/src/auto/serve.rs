@@ -38,7 +38,7 @@ impl ResidencyService {
         let is_retained =
             |record: FileRecord| record.rare().dropping && record.rare().retention.is_some();
         if message.residency() == Kind::Purge && partition.file(fid).is_some_and(is_retained) {
-            self.files.release(&partition, fid).await?;
+            self.files.drops.release(&partition, fid).await?;
         }
         // The regions of a deleted file are about to be dropped.
         let Some(record) = partition.file(fid).filter(|record| !record.rare().dropping) else {
@@ -82,8 +82,8 @@ impl ResidencyService {
         // A sync stops at the file's size, which a writer reports only at fsync and close.
         if message.end > record.size && !record.rare().pinned {
             let (epoch, size) = (TruncateEpoch(message.epoch), message.end);
-            let raise = self.files.raise_to_data(job.fid, record, epoch, size).await?;
-            self.files.resize(record, job.change_file(raise)).await?;
+            let raise = self.files.records.raise_to_data(job.fid, record, epoch, size).await?;
+            self.files.records.resize(record, job.change_file(raise)).await?;
         }
         let region = RegionIndex(message.region);
         job.range = Range::ALL;

@@ -107,7 +107,7 @@ impl FileRunner {
         step: &FileJob,
         regions: &[RegionIndex],
     ) -> Result<(), Failure> {
-        let _lock = self.files.lock(job.fid).await;
+        let _lock = self.files.records.lock(job.fid).await;
         let found = self.stat(&job.quiescent_record()?).await?;
         let (record, stamp) = (job.quiescent_record()?, stamp_of(&found));
         if record.rare().conflict || compare(&record, stamp, found.ctime_ns) == Comparison::Changed

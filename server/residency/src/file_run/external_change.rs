@@ -70,7 +70,10 @@ impl FileRunner {
                 self.purge_clean(job, &record, Range::ALL).await?;
                 job.change_file(FileChange::Rebase { stamp }).await?;
                 // A client may have written since the dirty data was counted.
-                self.files.raise_to_regions(&job.partition, job.fid, &job.record()?).await?;
+                self.files
+                    .records
+                    .raise_to_regions(&job.partition, job.fid, &job.record()?)
+                    .await?;
                 Ok(false)
             }
             // `Backing` was applied before the request was acknowledged. This conflict is newer.
@@ -85,12 +88,13 @@ impl FileRunner {
             (true, Force::Buffer) => {
                 // An emptied file has lost the clean data too, so the buffer has its only copy.
                 if stamp.size == 0 {
-                    self.files.mark_regions(job.fid, &record, true).await?;
+                    self.files.records.mark_regions(job.fid, &record, true).await?;
                 }
                 self.purge_clean(job, &record, Range::ALL).await?;
                 if stamp.size > record.size {
                     // Remove the data that was written out of band beyond the buffered file's end.
-                    let (bfs, bfs_handle) = (&*self.ctx.bfs, self.files.bfs_handle(&record.key));
+                    let (bfs, bfs_handle) =
+                        (&*self.ctx.bfs, self.files.records.bfs_handle(&record.key));
                     let truncated = bfs.truncate(&bfs_handle, record.size).await;
                     error::confirm(bfs, truncated, "truncate").await?;
                     stamp = stamp_of(&self.stat(&record).await?);

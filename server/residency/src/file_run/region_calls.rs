@@ -174,7 +174,7 @@ impl RegionCaller {
             residency: residency.into(),
             offset: job.range.start,
             end: job.range.end,
-            bfs_handle: self.files.bfs_handle(&record.key),
+            bfs_handle: self.files.records.bfs_handle(&record.key),
             epoch: record.epoch.0,
             size: record.size.min(syncable_bytes(&self.files, record)),
             region_log2: u32::from(record.region_log2),

@@ -150,7 +150,7 @@ impl FileRunner {
         let mtime_ns = job.record().ok()?.mtime_ns;
         self.ctx.finish_settling(mtime_ns, job.mtime_settling.get()).await;
         // Waiting could deadlock, because a truncate holds the lock until the intent has ended.
-        let lock = self.files.lock(job.fid).now_or_never()?;
+        let lock = self.files.records.lock(job.fid).now_or_never()?;
         let record = job.record().ok()?;
         let is_written = round.extents.len() < ROUND_EXTENTS_MAX
             && region.check_known(&job.partition).is_ok()

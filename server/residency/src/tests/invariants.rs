@@ -247,7 +247,7 @@ fn invariant_8_unlinked_file_is_dropped_after_a_renewed_grace() {
         let partition = node.partition(0);
         node.file(FileChange::SetDeleted).await;
         world.bfs.files.borrow_mut().clear();
-        let lock = node.files.lock(FID).await;
+        let lock = node.files.records.lock(FID).await;
         node.files.resume(&partition);
         // The grace period from startup has ended.
         world.wait_ms(1_500).await;

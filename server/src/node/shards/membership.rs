@@ -117,7 +117,12 @@ impl LocalShards for Links {
             }
             let drained = ctx.rt.timeout(limit, partition.drained(config, ctx.shared.process()));
             let is_ready = drained.await.unwrap_or(false)
-                && shard.files().hand_over_claims(&partition, config, successor).await.is_ok();
+                && shard
+                    .files()
+                    .claims
+                    .hand_over_claims(&partition, config, successor)
+                    .await
+                    .is_ok();
             if !is_ready {
                 partition.end_hand_over(config);
             }

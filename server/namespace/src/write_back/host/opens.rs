@@ -103,7 +103,7 @@ impl Hosted {
         }
         if let Some(data) = &opening.data {
             is_written = self.store(data, &file).await?;
-            file.size = files.state_of(&self.partition, fid).size;
+            file.size = files.records.state_of(&self.partition, fid).size;
             file.start = None;
         }
         if opening.closes && is_written {

@@ -116,7 +116,7 @@ impl Hosted {
             }
         }
         let synced_bytes = synced?;
-        let _file = self.host.files.lock(fid).await;
+        let _file = self.host.files.records.lock(fid).await;
         let _backing = self.host.backings.lock(fid).await;
         let inode = self.live_inode(number)?;
         let mut local = Local { publishes: !inode.is_published, ..self.local(number) };

@@ -114,7 +114,9 @@ impl Hosted {
             self.settled(Some(Key::Stripe(number))).await?;
         }
         let counts = match inode.kind() {
-            libc::S_IFREG => self.host.files.counts(&self.partition, self.view.fid(number)).await,
+            libc::S_IFREG => {
+                self.host.files.records.counts(&self.partition, self.view.fid(number)).await
+            }
             _ => None,
         };
         Ok(self.inode(number).map(|inode| self.describe(number, inode, counts)))
@@ -125,7 +127,7 @@ impl Hosted {
         let (mut is_cacheable, mut is_deleted) = (true, inode.is_dropped);
         if inode.kind() == libc::S_IFREG {
             let (files, fid) = (&self.host.files, self.view.fid(number));
-            let state = FileState { bytes, ..files.state_of(&self.partition, fid) };
+            let state = FileState { bytes, ..files.records.state_of(&self.partition, fid) };
             attributes.size = if state.known { state.size } else { inode.size };
             attributes.blocks = blocks_with_buffer(&attributes, &state);
             attributes.mtime_ns = reported_mtime(state.mtime_ns).unwrap_or(inode.mtime_ns);

@@ -249,7 +249,7 @@ impl Hosted {
         let Some(backing) = &inode.backing else { return Ok(()) };
         let path = self.bfs().path_of(&backing.handle).await.ok().flatten().unwrap_or_default();
         let owner = FileOwner::new(inode.uid, inode.mode);
-        self.host.files.retain(&self.partition, fid, owner, &path).await
+        self.host.files.drops.retain(&self.partition, fid, owner, &path).await
     }
 
     /// The partitions for the stripes of a directory: its own, and then those of each server in turn.

@@ -14,7 +14,7 @@ fn open_file_outlives_its_unlink() -> bool {
         let file = process.client.open(b"/open", FLAGS, 0o644).await.expect("created");
         let home = home_of(file.fid(), 0);
         let shard = primary(&world, home).node().expect("running");
-        let lock = shard.files().lock(file.fid()).await;
+        let lock = shard.files().records.lock(file.fid()).await;
         let mut unlink = pin!(process.client.unlink(b"/open"));
         let _ = world.rt.timeout(Duration::from_millis(100), &mut unlink).await;
         assert_eq!(world.bfs.hidden_names().len(), 1);

@@ -180,6 +180,7 @@ impl ServerProcess {
                 partition.submit(ServiceClass::Client, Mutation::Region(purge)).await?;
                 Ok(Response::body(encode(&RegionOperationReply::default())))
             }
+            Kind::RegionEnd => self.files.appends.serve_region_end(&self.host, &request).await,
             Kind::FreeBlocks => Ok(Response::default()),
             Kind::Commit => self.files.commit(&self.host, request).await,
             _ => self.host.clone().handle(request).await,
