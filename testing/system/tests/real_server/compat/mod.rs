@@ -10,8 +10,8 @@ use std::process::Command;
 
 use crate::support::cluster::single;
 use crate::support::mount::bbfs;
-use crate::support::programs::Programs;
-use crate::support::{TestCluster, bbd, preload_library, translator_library};
+use crate::support::programs::{Programs, preload_library, translator_library};
+use crate::support::{TestCluster, bbd};
 use bb_testkit::tie_to_parent;
 use tempfile::TempDir;
 
