@@ -13,6 +13,7 @@ use bb_client::Observer;
 use bb_proto::transfer::{Action, Part, Transfer};
 use bb_testkit::{Auth, ClusterSpec, clock};
 
+use crate::compat::run_with_released_headers;
 use crate::load::{Model, Stop, check, check_backing, under_load};
 use crate::mount::directory_leases::lease;
 use crate::native_api::mpi::has_mpi;
@@ -71,15 +72,6 @@ fn accepts_transfer(cluster: &TestCluster) -> bool {
     let transfer = Transfer { id: 1, parts: vec![Part::default()], ..Transfer::default() };
     let result = crate::transfer_queue::send(&cluster.addresses(), Action::Submit(transfer));
     result.inspect_err(|error| assert_eq!(error.errno(), libc::EOPNOTSUPP, "{error}")).is_ok()
-}
-
-/// Runs the program that calls every function of the C API.
-fn use_library(library: &Programs, round: usize) {
-    let fixtures = crate::compat::fixture("release-0.5");
-    let program = library.compile("cc", &fixtures.join("client.c"), &fixtures.join("include"));
-    let mut command = Command::new(program);
-    library.prepare(&mut command);
-    output_of(command.arg(library.create_directory(&format!("library{round}")).0));
 }
 
 /// Writes, appends to and renames a file. This build's library reads it from the buffer, and the
@@ -189,7 +181,7 @@ fn real_rolling_upgrade_keeps_clients_running() {
         let (scratch, stop) = (installed.path(), &stop);
         let job = job_mounts.map(|mounts| scope.spawn(move || run_mpi_job(mounts, scratch, stop)));
         let mut model = upgrade_servers(&mut cluster, |cluster, round| {
-            use_library(&library, round);
+            run_with_released_headers(&library, "functions", &format!("library{round}"));
             if let Some(mount) = &mount {
                 use_mount(cluster, mount, round);
                 use_tree(cluster, mount, round + 1);

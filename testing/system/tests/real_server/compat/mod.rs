@@ -18,7 +18,7 @@ use tempfile::TempDir;
 /// The stored format versions.
 const FORMATS: RangeInclusive<u32> = 1..=22;
 
-pub fn fixture(name: &str) -> PathBuf {
+fn fixture(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../compat").join(name)
 }
 
@@ -44,15 +44,22 @@ fn fixtures_are_unchanged() {
     }
 }
 
+/// Compiles a test program of the C API with the last release's headers, and runs it.
+pub fn run_with_released_headers(programs: &Programs, program: &str, directory: &str) {
+    let source = fixture(&format!("../../client-lib/c-api/tests/{program}.c"));
+    let binary = programs.compile("cc", &source, &fixture("release-0.5/include"));
+    let mut command = Command::new(binary);
+    programs.prepare(&mut command);
+    run(command.arg(programs.create_directory(directory).0));
+}
+
 #[test]
-fn real_c_program_of_the_last_release_works() {
+fn real_c_programs_work_with_the_headers_of_the_last_release() {
     let cluster = TestCluster::started(single(64));
     let programs = Programs::new(&cluster, 60);
-    let source = fixture("release-0.5/client.c");
-    let mut command =
-        Command::new(programs.compile("cc", &source, &fixture("release-0.5/include")));
-    programs.prepare(&mut command);
-    run(command.arg(programs.create_directory("client").0));
+    for program in ["functions", "ring"] {
+        run_with_released_headers(&programs, program, program);
+    }
 }
 
 #[test]
