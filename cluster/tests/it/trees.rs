@@ -43,7 +43,7 @@ fn format_13_enables_the_earlier_formats_and_stays_on() {
     let enable = Command::annex(bb_cluster::AnnexChange::EnableFormat13(()));
     assert_eq!(Command::decode_command(&enable.encode_command()).unwrap(), enable);
     assert_eq!((enable.version, lead(&mut state, enable)), (10, String::new()));
-    assert!(state.map.has_format_11() && state.annex.has_format_12);
+    assert!(state.map.has_format_11() && state.annex.has_format_13);
     // A stored log may enable a lower format after a higher one.
     assert_eq!(lead(&mut state, Command::annex(bb_cluster::AnnexChange::EnableFormat12(()))), "");
     assert_eq!(start(&mut state, "/a"), "");

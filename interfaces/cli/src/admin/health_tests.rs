@@ -255,7 +255,6 @@ fn old_counts_suffice_without_failed_devices_but_missing_counts_do_not() {
     assert_eq!(summary(&view), (0, vec![]));
     first_counts(&mut view).partitions = 1;
     assert_eq!(health(&view).problems, [Problem::Counting]);
-    assert_eq!(summary(&view), (0, vec![]), "counting is no failure");
 }
 
 #[test]

@@ -47,31 +47,24 @@ fn set_quota(cluster: &TestCluster, limit: &str) {
     output_of(command.args(["--server", cluster.address(), "quota", "set", "4242", limit]));
 }
 
-/// Commands that need a confirmation from every server.
-const NEW_COMMANDS: [(&str, &str); 3] = [
+/// Commands of this build's tools that change the annex.
+const ANNEX_COMMANDS: [(&str, &str); 3] = [
     ("bbctl", "tree cached /tree"),
     ("bbctl", "tree write-back /new-tree"),
     ("bbadm", "qos set --path /slow --bandwidth 1MiB"),
 ];
 
-/// Whether the cluster accepts a command of this build's tools.
-fn accepts(cluster: &TestCluster, (program, arguments): (&str, &str)) -> bool {
+fn run_new_tool(cluster: &TestCluster, (program, arguments): (&str, &str)) {
     for name in ["tree", "new-tree", "slow"] {
         fs::create_dir_all(cluster.bfs().join(name)).expect("mkdir");
     }
     let mut command = Command::new(bbd().with_file_name(program));
-    command.args(["--server", cluster.address()]).args(arguments.split(' '));
-    let output = command.output().expect("starts");
-    let errors = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success() || errors.contains("must first run this release"), "{errors}");
-    output.status.success()
+    output_of(command.args(["--server", cluster.address()]).args(arguments.split(' ')));
 }
 
-/// Whether the cluster accepts a transfer.
-fn accepts_transfer(cluster: &TestCluster) -> bool {
+fn submit_transfer(cluster: &TestCluster) {
     let transfer = Transfer { id: 1, parts: vec![Part::default()], ..Transfer::default() };
-    let result = crate::transfer_queue::send(&cluster.addresses(), Action::Submit(transfer));
-    result.inspect_err(|error| assert_eq!(error.errno(), libc::EOPNOTSUPP, "{error}")).is_ok()
+    crate::transfer_queue::send(&cluster.addresses(), Action::Submit(transfer)).expect("is queued");
 }
 
 /// Writes, appends to and renames a file. This build's library reads it from the buffer, and the
@@ -202,7 +195,7 @@ fn real_rolling_upgrade_keeps_clients_running() {
     if let Some(mount) = &mount {
         cluster.bbctl_ok(&["tree", "off", "/live-tree"]);
         limits_apply(&cluster, mount);
-        assert!(accepts(&cluster, NEW_COMMANDS[1]));
+        run_new_tool(&cluster, ANNEX_COMMANDS[1]);
         fs::write(mount.join("new-tree/f"), "data").expect("writes");
     }
 }
@@ -340,7 +333,7 @@ fn real_upgrade_without_authentication_stops_and_names_both_choices() {
 /// leases, but its changes must show at once on a new mount that has one.
 fn change_leased_directory(cluster: &TestCluster, old: &TestMount, new: &TestMount) {
     const FILE: &str = "job/latest/f";
-    assert!(accepts(cluster, ("bbadm", "cluster set directory-leases on")));
+    run_new_tool(cluster, ("bbadm", "cluster set directory-leases on"));
     let leased = new.join("job/latest");
     for round in 0..5 {
         fs::create_dir_all(old.join("job/latest")).expect("mkdir");
@@ -362,7 +355,7 @@ fn limits_apply(cluster: &TestCluster, mount: &TestMount) {
         output_of(command);
         assert!(clock::now() - began > Duration::from_secs(1), "{command:?}");
     };
-    assert!(accepts(cluster, ("bbadm", "qos set --user 4242 --bandwidth 1MiB")));
+    run_new_tool(cluster, ("bbadm", "qos set --user 4242 --bandwidth 1MiB"));
     takes_a_second(&mut mount.shell("head -c 2M /dev/zero >slow/f; touch own; chmod 666 own"));
     takes_a_second(&mut cluster.bbctl_command(&["cat", "/slow/f"]));
     let script =
@@ -375,7 +368,7 @@ fn upgrade_servers(cluster: &mut TestCluster, after_each: impl Fn(&TestCluster, 
     clock::wait("the newest format", 120, || Ok(has_new_format(cluster))).expect("is on");
     under_load(cluster, &mut random(), |cluster, _, writes| {
         for index in 0..cluster.servers.len() {
-            assert!(accepts_transfer(cluster));
+            submit_transfer(cluster);
             set_quota(cluster, &format!("{}TB", index + 1));
             cluster.stop(index);
             cluster.start(index);
@@ -384,8 +377,10 @@ fn upgrade_servers(cluster: &mut TestCluster, after_each: impl Fn(&TestCluster, 
             let program = fs::read_link(format!("/proc/{pid}/exe")).expect("runs");
             assert_eq!(program, bbd().canonicalize().expect("exists"));
             if index + 1 == cluster.servers.len() {
-                assert!(NEW_COMMANDS.iter().all(|it| accepts(cluster, *it)));
-                assert!(accepts_transfer(cluster));
+                for command in ANNEX_COMMANDS {
+                    run_new_tool(cluster, command);
+                }
+                submit_transfer(cluster);
             }
             let before = writes.count();
             after_each(cluster, index);
