@@ -231,7 +231,8 @@ fn invariant_8_unlinked_file_survives_until_its_last_close() {
         let lookup = client.op(NamespaceOp::Stat(at("/f"))).await.expect_err("no name");
         assert_eq!(lookup.errno, libc::ENOENT);
         client.update_size(fid, &handle, 0, Kind::FileClose).await.expect("close");
-        world.rt.sleep(Duration::from_secs(2)).await;
+        // The drop of unsynced data first waits 2 s for the report of a replacement.
+        world.rt.sleep(Duration::from_secs(4)).await;
         assert!(!world.file(fid).await.known);
         assert_eq!(world.bfs.hidden_names(), Vec::<String>::new());
         let late = client.commit(fid, &handle, 10).await.expect_err("dropped");

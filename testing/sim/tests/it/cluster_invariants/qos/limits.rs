@@ -6,7 +6,7 @@ use bb_sim::world::World;
 use super::super::engine::contents;
 use super::super::stranded::write;
 use super::super::{FAILOVER_TIME, client, expect_bytes, home_of, kill_and_keep_down, primary};
-use super::site::Library::{Current, Modified, Released};
+use super::site::Library::{Current, Modified, Unpaced};
 use super::site::{
     ALICE, BOB, Counter, Job, MIB, SECOND, Work, assert_near, change, credentials, job, limit,
     on_servers, rates, repeat,
@@ -30,9 +30,8 @@ async fn each_class_holds(world: &World) {
         (Current, &path, Class::Operations, 60, Work::Stat, "/a/deep/#"),
         (Current, &one_job, Class::BfsBandwidth, MIB, Work::Read, "/a/cold"),
         (Current, &path, Class::BfsBandwidth, 8 * MIB, Work::Read, "/a/cold"),
-        (Released, &user, Class::Bandwidth, MIB, Work::Write, "/a/hot"),
-        (Released, &path, Class::Bandwidth, 4 * MIB, Work::Read, "/a/buffered"),
-        (Released, &path, Class::Operations, 60, Work::Stat, "/a/deep/#"),
+        (Unpaced, &user, Class::Bandwidth, MIB, Work::Write, "/a/hot"),
+        (Unpaced, &path, Class::Operations, 60, Work::Stat, "/a/deep/#"),
     ] {
         // A reader would first fill its cache, and then cause no traffic for a while.
         if matches!(work, Work::Read) {
@@ -50,12 +49,7 @@ async fn each_class_holds(world: &World) {
         );
         let found =
             if matches!(class, Class::Network | Class::BfsBandwidth) { moved } else { done };
-        if library == Released && matches!(work, Work::Read) {
-            // Such a client takes a delayed get for a slow device, and also reads other blocks.
-            assert!((rate / 10 * 6..rate / 10 * 11).contains(&found), "{found}");
-        } else {
-            assert_near(&format!("{subject}, {class:?}, {work:?} {file}"), found, rate);
-        }
+        assert_near(&format!("{subject}, {class:?}, {work:?} {file}"), found, rate);
         change(world, RuleChange::removal(subject.clone())).await;
     }
 }
@@ -150,27 +144,25 @@ fn throttled_call_outlasts_its_timeout() {
 #[test]
 fn limited_user_does_not_slow_another_on_the_same_mount() {
     on_servers(3, async |world| {
-        for library in [Current, Released] {
-            let mount = Job::start(world, 0, 1, library).await;
-            let start = |uid: u32, files| {
-                let (process, done) = (&mount.processes[0], Counter::default());
-                let meter = process.client.meter(uid, Some(&job(&uid.to_string())));
-                let user = process.client.acting_as(credentials(uid)).charged_to(meter);
-                for file in 0..files {
-                    let path = format!("/a/{uid}.{file}");
-                    repeat(process, user.clone(), Work::Write, path, done.clone());
-                }
-                done
-            };
-            let of_bob = start(BOB, 1);
-            let [alone] = rates(world, 2, [&of_bob]).await;
-            limit(world, &Subject::user(ALICE), Class::Bandwidth, MIB).await;
-            let of_alice = start(ALICE, if library == Current { 64 } else { 2 });
-            // A write counts when it is buffered, and the fsyncs of 64 files repeat every 16 s.
-            let [limited, beside] = rates(world, 32, [&of_alice, &of_bob]).await;
-            assert_near("limited", limited, MIB);
-            assert_near("beside", beside, alone);
-        }
+        let mount = Job::start(world, 0, 1, Current).await;
+        let start = |uid: u32, files| {
+            let (process, done) = (&mount.processes[0], Counter::default());
+            let meter = process.client.meter(uid, Some(&job(&uid.to_string())));
+            let user = process.client.acting_as(credentials(uid)).charged_to(meter);
+            for file in 0..files {
+                let path = format!("/a/{uid}.{file}");
+                repeat(process, user.clone(), Work::Write, path, done.clone());
+            }
+            done
+        };
+        let of_bob = start(BOB, 1);
+        let [alone] = rates(world, 2, [&of_bob]).await;
+        limit(world, &Subject::user(ALICE), Class::Bandwidth, MIB).await;
+        let of_alice = start(ALICE, 64);
+        // A write counts when it is buffered, and the fsyncs of 64 files repeat every 16 s.
+        let [limited, beside] = rates(world, 32, [&of_alice, &of_bob]).await;
+        assert_near("limited", limited, MIB);
+        assert_near("beside", beside, alone);
     });
 }
 

@@ -69,7 +69,7 @@ pub fn job(id: &str) -> BatchJob {
 pub enum Library {
     Current,
     /// Draws no tokens, and names only its own user.
-    Released,
+    Unpaced,
     /// Draws no tokens, but claims to.
     Modified,
 }
@@ -89,7 +89,7 @@ impl Caller for Tap {
 
     fn call_as(&self, to: &Address, request: Outgoing, account: Account) -> CallFuture {
         let hides_limits = request.kind == Kind::QosTerms && self.library != Library::Current;
-        let account = if self.library == Library::Released { Account::default() } else { account };
+        let account = if self.library == Library::Unpaced { Account::default() } else { account };
         let sent: usize = request.payload.iter().map(|part| part.len()).sum();
         let (call, counter) =
             (self.inner.call_as(to, request, account), self.payload_bytes.clone());

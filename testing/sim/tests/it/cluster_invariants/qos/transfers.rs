@@ -9,7 +9,7 @@ use futures_util::future::{join, join_all};
 use super::super::engine::{CAPACITY, contents, held, in_small_cluster, on_bfs};
 use super::super::stranded::{run, write};
 use super::super::{FAILOVER_TIME, FLAGS, client, home_of, kill_and_keep_down, primary};
-use super::site::Library::{Current, Released};
+use super::site::Library::{Current, Unpaced};
 use super::site::{ALICE, BOB, Job, MIB, SECOND, assert_near, change, limit, on_servers};
 
 async fn millis_of(world: &World, client: &Client, paths: &[String], kind: Residency) -> u64 {
@@ -22,7 +22,7 @@ async fn transfers_hold(world: &World) {
     for (library, subject, files, len) in [
         (Current, Subject::new(Scope::Job, "1001"), 1, 8 << 20),
         (Current, Subject::new(Scope::Cluster, ""), 8, 1 << 20),
-        (Released, Subject::new(Scope::Path, "/a"), 2, 4 << 20),
+        (Unpaced, Subject::new(Scope::Path, "/a"), 2, 4 << 20),
         (Current, Subject::user(ALICE), 100, 8 << 10),
     ] {
         let (job, data) = (Job::start(world, ALICE, 1, library).await, contents(len, files));
