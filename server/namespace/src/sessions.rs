@@ -17,7 +17,7 @@ use bb_proto::meta::{
 };
 use bb_proto::session_of_key;
 use bb_proto::{Code, Failure, Kind, PartitionId, ServiceClass, SessionId, partition_of_session};
-use bb_runtime::boxed;
+use bb_runtime::{Instant, boxed};
 use bb_transport::{Incoming, Peer, Response, Role};
 use futures_util::future::LocalBoxFuture;
 
@@ -42,6 +42,25 @@ const JOB_SILENCE_WHEN_FULL: Duration = Duration::from_secs(2);
 /// Finds a partition of this node.
 pub type FindPartition = Rc<dyn Fn(PartitionId) -> Option<Rc<Partition>>>;
 
+/// A connection that the server has closed never tells that its client has left.
+const CONNECTION_AGE_MAX: Duration = Duration::from_hours(7 * 24);
+
+/// The connection that a session has used last.
+struct Connection {
+    peer: Peer,
+    /// Lives as long as the connection, but only if this shard has accepted it. The request of another
+    /// shard's connection has a copy of the peer.
+    local: Weak<Peer>,
+    used_at: Instant,
+}
+
+impl Connection {
+    /// True if the client is running, or only stopped.
+    fn has_client(&self, now: Instant) -> bool {
+        self.peer.presence.absence(now).is_none() && now.since(self.used_at) < CONNECTION_AGE_MAX
+    }
+}
+
 /// Serves the sessions of this node's partitions.
 pub struct SessionService {
     ctx: FileContext,
@@ -54,7 +73,7 @@ pub struct SessionService {
     silence: RefCell<BTreeMap<SessionId, u32>>,
     /// The connection of each session's last request. A stopped program renews nothing, but its
     /// connection stays open.
-    connections: RefCell<BTreeMap<SessionId, Weak<Peer>>>,
+    connections: RefCell<BTreeMap<SessionId, Connection>>,
     /// True in an instance, where a stopped program keeps its session: it holds up no other user.
     follows_connections: Cell<bool>,
     ledger: Ledger,
@@ -296,21 +315,30 @@ impl SessionService {
     }
 
     fn note_connection(&self, session: SessionId, peer: &Rc<Peer>) {
-        self.connections.borrow_mut().insert(session, Rc::downgrade(peer));
+        let used_at = self.ctx.rt.cached_now();
+        let mut connections = self.connections.borrow_mut();
+        match connections.get_mut(&session) {
+            Some(known) if known.peer.connection == peer.connection => known.used_at = used_at,
+            _ => {
+                let local = Rc::downgrade(peer);
+                connections.insert(session, Connection { peer: Peer::clone(peer), local, used_at });
+            }
+        }
     }
 
     /// See [`SessionClient::description`].
     fn describe_client(&self, partition: &Partition, session: SessionId) -> Option<String> {
-        let peer = match self.connections.borrow().get(&session) {
-            Some(connection) => Some(connection.upgrade()?),
-            None => None,
-        };
+        let connections = self.connections.borrow();
+        let connection = connections.get(&session);
+        if connection.is_some_and(|connection| !connection.has_client(self.ctx.rt.now())) {
+            return None;
+        }
         let state = partition.state();
         let open =
             state.sessions.get(session).filter(|known| !known.closed).map(|known| &known.open);
         let process =
             open.map(|open| format!("process {} on host {}", open.pid, open.host.escape_debug()));
-        process.or_else(|| Some(peer?.describe()))
+        process.or_else(|| Some(connection?.peer.describe()))
     }
 
     fn check_interval(&self) -> Duration {
@@ -338,7 +366,7 @@ impl SessionService {
         let mut silence = self.silence.borrow_mut();
         let checks = silence.entry(session).or_default();
         *checks += 1;
-        let peer = self.connections.borrow().get(&session).cloned();
+        let peer = self.connections.borrow().get(&session).map(|known| known.local.clone());
         let limit = match peer.filter(|_| self.follows_connections.get()) {
             Some(peer) if peer.strong_count() > 0 => {
                 *checks = 0;
@@ -362,8 +390,9 @@ impl SessionService {
             loop {
                 self.ctx.rt.sleep(self.check_interval()).await;
                 // A stopped program's claims outlive its session.
-                self.connections.borrow_mut().retain(|id, peer| {
-                    peer.strong_count() > 0 || self.silence.borrow().contains_key(id)
+                self.connections.borrow_mut().retain(|id, connection| {
+                    connection.has_client(self.ctx.rt.now())
+                        || self.silence.borrow().contains_key(id)
                 });
                 for partition in &served() {
                     let open: Vec<SessionId> = {

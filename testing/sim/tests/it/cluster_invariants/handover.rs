@@ -55,7 +55,8 @@ fn unlink_in_progress_does_not_block_the_handover_of_its_session_and_file() {
 
         for (partition, server) in draining {
             let drained = partition.drained(partition.config(), server);
-            assert_eq!(world.rt.timeout(Duration::from_secs(2), drained).await.ok(), Some(true));
+            // The drop of unsynced data first waits 2 s for the report of a replacement.
+            assert_eq!(world.rt.timeout(Duration::from_secs(4), drained).await.ok(), Some(true));
         }
         assert!(!world.bfs.files().contains_key(&b"/f"[..]));
     });

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_client::{File, O_CLOSE_TO_OPEN};
-use bb_proto::Kind;
+use bb_proto::{Kind, PartitionId};
 use bb_sim::world::World;
 use bb_transport::Address;
 use futures_util::future::{Either, select};
@@ -194,6 +194,15 @@ fn invariant_28_running_reader_delays_no_writer_for_a_term_after_a_handover() {
     assert_eq!(outcome, Ok(()));
 }
 
+fn session_partition(world: &World, host: &str) -> PartitionId {
+    let nodes = world.nodes();
+    let mut partitions = nodes.iter().flat_map(|node| node.partitions());
+    let found = partitions.find(|partition| {
+        partition.state().sessions.iter().any(|(_, session)| session.open.host == host)
+    });
+    found.expect("the host has a session").id()
+}
+
 /// The writer is stopped before or after its first request for claims, and the primary may hand over.
 pub(super) fn read_beside_a_stopped_writer(seed: u64) -> Outcome {
     in_job(seed * 3, async |world| {
@@ -205,6 +214,11 @@ pub(super) fn read_beside_a_stopped_writer(seed: u64) -> Outcome {
         }
         write(&file, b"kept", 0).await?;
         let frozen = writer.process.rt.freeze();
+        // The writer is the second client, after the owner of the directory.
+        let session_home = session_partition(&world, "client2");
+        let session_server =
+            || primary(&world, session_home).node().map(|node| node.context().shared.process());
+        let first_server = session_server();
         if seed % 4 == 3 {
             let machine = primary(&world, home_of(file.fid(), 0));
             let began = world.rt.now();
@@ -213,6 +227,10 @@ pub(super) fn read_beside_a_stopped_writer(seed: u64) -> Outcome {
         }
         for pause in [Duration::ZERO, Duration::ZERO, Duration::ZERO, LONG_PAUSE] {
             world.rt.sleep(pause).await;
+            // No primary knows the writer's connection then, so it counts as dead without its session.
+            if pause == LONG_PAUSE && session_server() != first_server {
+                break;
+            }
             let attempt = async {
                 let opened = reader.open_for_reading(PATH).await;
                 // The waits add up to more than a writer would need for a break.
@@ -237,6 +255,13 @@ pub(super) fn read_beside_a_stopped_writer(seed: u64) -> Outcome {
 #[test]
 fn invariant_28_reader_fails_beside_a_stopped_writer_which_loses_nothing() {
     assert_eq!((0..4).try_for_each(read_beside_a_stopped_writer), Ok(()));
+}
+
+/// Only the session's primary knows a writer that has sent no request to the file's. With these seeds,
+/// the session and its connection are often on different shards.
+#[test]
+fn invariant_28_stopped_writer_is_found_on_any_shard() {
+    assert_eq!((4..24).try_for_each(read_beside_a_stopped_writer), Ok(()));
 }
 
 #[test]
