@@ -166,7 +166,8 @@ impl OpenFiles {
 
     /// Registers a region, and those before it in its run, before the first commit there.
     pub async fn register(self: &Rc<Self>, inode: &Rc<Inode>, region: RegionIndex) -> Result<()> {
-        let (run, index) = (region.0 / RUN_REGIONS, region.0 % RUN_REGIONS);
+        let run = region.0 / RUN_REGIONS;
+        let index = region.0 % RUN_REGIONS;
         if inode.runs.borrow().get(&run).is_some_and(|regions| index < *regions) {
             return Ok(());
         }

@@ -331,7 +331,8 @@ impl Reader {
         }
         let inode = &file.inode;
         last.filter(|last| !last.is_buffered()).is_some_and(|gap| {
-            let (now, age_max) = (self.rpc.rt().cached_now(), self.options.map_age_max);
+            let now = self.rpc.rt().cached_now();
+            let age_max = self.options.map_age_max;
             let page = inode.maps.borrow().get(gap.range.end - 1, now, age_max);
             page.is_none_or(|page| page.fetched > inode.size_requested_at.get())
         })

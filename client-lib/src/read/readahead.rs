@@ -424,7 +424,8 @@ impl Reader {
         if ranges.is_empty() {
             return;
         }
-        let (reader, capability) = (self.clone(), file.opened.capability.get());
+        let reader = self.clone();
+        let capability = file.opened.capability.get();
         let capability = self.capability_of(&file.inode, &capability);
         self.rpc.rt().spawn(async move {
             reader.prefetch_ranges(&capability, ranges, AHEAD_PARALLEL).await;
@@ -439,7 +440,8 @@ impl Reader {
         reach: LookupScope,
         strided: bool,
     ) {
-        let (reader, inode) = (self.clone(), file.inode.clone());
+        let reader = self.clone();
+        let inode = file.inode.clone();
         let opened = file.opened.clone();
         // The data of a gap is cached with its map page, and a strict read has a page of its own.
         let caches_gaps = !file.is_strict();

@@ -99,7 +99,8 @@ impl State {
 
     /// Lets the cache's own changes in a write-back tree find a local open. Returns its id.
     pub fn add_use(&mut self, rt: &Rt, step: &Step, file: Fid, is_uncreated: bool) -> u64 {
-        let (id, directory) = (rt.random_u64(), step.directory_fid());
+        let id = rt.random_u64();
+        let directory = step.directory_fid();
         let keys = [name_key(directory, &step.name), file_key(file), listing_key(directory)];
         if self.is_write_back(step.tree) {
             self.exclusive(step.tree)

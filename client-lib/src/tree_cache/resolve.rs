@@ -208,7 +208,8 @@ impl Resolver<'_> {
     }
 
     fn is_valid(&self, step: &Step, cached: &Cached) -> bool {
-        let (state, now) = (self.cache.lock(), self.client.rpc.rt().now());
+        let state = self.cache.lock();
+        let now = self.client.rpc.rt().now();
         let lease = state.leases.by_tree().get(&step.tree).filter(|_| cached.is_cacheable());
         lease.is_some_and(|lease| lease.covers(cached, now))
     }
