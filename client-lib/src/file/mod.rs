@@ -119,6 +119,7 @@ impl Client {
             if flags & libc::O_TRUNC == 0 { Vec::new() } else { self.inner.inodes.dirty_files() };
         let sent_at = self.inner.rt().now();
         let in_flight = self.inner.inodes.begin_request();
+        let _truncate = (flags & libc::O_TRUNC != 0).then(|| self.inner.files.begin_truncate());
         let reply = request().await?;
         let attributes = reply
             .attributes
@@ -423,6 +424,7 @@ impl File {
             }
         }
         let len = loop {
+            let epoch = file.inode.epoch.get();
             let end = wanted.end.min(file.inode.size());
             let len = usize::try_from(end.saturating_sub(offset)).unwrap_or(0);
             if len == 0 {
@@ -432,8 +434,14 @@ impl File {
                 .reader
                 .read(file, offset..end, &mut out[..len], delivery.as_deref_mut())
                 .await?;
-            // The read may have found that another client has truncated the file.
-            if end <= file.inode.size() || out[len - 1] != 0 && !file.is_strict.get() {
+            // Zeros at the end may be a truncated part, also if the file has grown again since.
+            let is_within_file = end <= file.inode.size();
+            let is_valid = if out[len - 1] == 0 {
+                is_within_file && epoch == file.inode.epoch.get()
+            } else {
+                is_within_file || !file.is_strict.get()
+            };
+            if is_valid {
                 break len;
             }
             if let Some(Delivery::Borrowed(loans)) = &mut delivery {

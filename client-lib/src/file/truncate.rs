@@ -78,6 +78,7 @@ impl File {
 
     async fn send_truncate(&self, kind: Kind, size: u64, number: &SequenceGuard) -> Result<()> {
         let inner = self.inner();
+        let _in_flight = inner.files.begin_truncate();
         loop {
             let capability = self.inode.write_capability.get();
             let body = meta::encode(&FileTruncate {

@@ -46,6 +46,8 @@ pub(crate) struct OpenFiles {
     recovering: Semaphore,
     /// Number of background closes in flight.
     background_closes: Cell<u32>,
+    /// Each truncate in flight has a clone.
+    truncates: Rc<()>,
 }
 
 impl OpenFiles {
@@ -66,7 +68,19 @@ impl OpenFiles {
             holders,
             recovering: Semaphore::new(1),
             background_closes: Cell::new(0),
+            truncates: Rc::default(),
         }
+    }
+
+    /// Counts a truncate as in flight until the result is dropped. The primary recalls no claim of
+    /// the truncating session, so only this tells the session's reads that the size may be stale.
+    pub fn begin_truncate(&self) -> Rc<()> {
+        self.truncates.clone()
+    }
+
+    /// True if a truncate is in flight. That of an open has no known file until its reply arrives.
+    pub fn is_truncating(&self) -> bool {
+        Rc::strong_count(&self.truncates) > 1
     }
 
     /// Sends a namespace operation, even if a cached tree has the answer.

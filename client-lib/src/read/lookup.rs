@@ -163,6 +163,7 @@ fn add_reply(page: &mut MapPage, body: &[u8], from: u64) -> Result<u64> {
     let of_group = |(fragment, group)| (fragment, groups[group as usize].clone());
     page.fragments.extend(reply.fragments.into_iter().map(of_group));
     page.zeros_from = page.zeros_from.min(reply.zeros_from);
+    page.epoch = page.epoch.max(reply.epoch);
     Ok(reply.end)
 }
 

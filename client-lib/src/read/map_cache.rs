@@ -53,6 +53,8 @@ pub(crate) struct MapPage {
     pub fragments: Vec<(Fragment, Rc<GrantedGroup>)>,
     /// Uncovered bytes from here on are zeros.
     pub zeros_from: u64,
+    /// The truncate epoch of the region, or 0 if that has no record.
+    pub epoch: u64,
     pub fetched: Instant,
     /// The number under which the read cache keys the data of this page's gaps. Assigned on first
     /// use.
@@ -67,6 +69,7 @@ impl MapPage {
             records: None,
             fragments: Vec::new(),
             zeros_from: u64::MAX,
+            epoch: 0,
             fetched,
             number: OnceCell::new(),
         }

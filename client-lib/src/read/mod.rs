@@ -323,7 +323,7 @@ impl Reader {
     }
 
     /// True if a read's `last` extent is a gap in a map that is newer than the known size. The map
-    /// does not tell a hole from the part of the file that another client has truncated.
+    /// does not tell a hole from the part of the file that a truncate has removed.
     fn may_be_cut_off(&self, file: &File, last: Option<&ReadExtent>) -> bool {
         if file.needs_fresh_size() {
             // The size is newer than the map, but older than the bytes of the backing file.
@@ -334,7 +334,14 @@ impl Reader {
             let now = self.rpc.rt().cached_now();
             let age_max = self.options.map_age_max;
             let page = inode.maps.borrow().get(gap.range.end - 1, now, age_max);
-            page.is_none_or(|page| page.fetched > inode.size_requested_at.get())
+            // The times cannot order a size and a map whose requests were in flight together.
+            let has_seen_truncate = match &gap.source {
+                ExtentSource::Backing(page) => page.epoch > inode.epoch.get().0,
+                _ => true,
+            };
+            has_seen_truncate
+                || self.files.is_truncating()
+                || page.is_none_or(|page| page.fetched > inode.size_requested_at.get())
         })
     }
 
