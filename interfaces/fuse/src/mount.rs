@@ -111,6 +111,10 @@ impl Mount {
         let attributes = &Attributes { size, ..*attributes };
         let mut ttl = self.entry_timeout.max(SAME_CALL_TTL);
         if let Some(node) = nodes.get(id) {
+            if node.padded_range(size).is_some() && !node.kernel.shrinkage.may_exceed(size) {
+                // The caller still gets the size, but the kernel discards it.
+                self.invalidator.attributes(id);
+            }
             node.attributes = *attributes;
             node.kernel.note_reply(size);
             node.validity.note_reply();

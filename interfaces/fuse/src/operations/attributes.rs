@@ -39,6 +39,11 @@ impl Call {
 
     pub async fn get_attributes(self, id: u64) -> Described {
         self.await_size(id).await?;
+        self.fetch_attributes(id).await
+    }
+
+    /// Like [`Self::get_attributes`], but does not wait for the writers on other hosts.
+    async fn fetch_attributes(&self, id: u64) -> Described {
         let namesake = lock(&self.mount.nodes).get(id).and_then(|node| node.namesake.clone());
         if let Some(namesake) = namesake {
             let found = boxed(|| self.client.lookup(Place::Handle(&namesake))).await;
@@ -103,20 +108,20 @@ impl Call {
                 }
             }
             .map_err(errno)?;
-            if let Some(node) = lock(&self.mount.nodes).get(id) {
-                node.kernel.shrinkage.note_own_truncate(size);
-            }
             // The truncate has set the mtime, which the caller may not be permitted to do directly.
             attributes.mtime.take_if(|time| *time == SetTime::Now);
         } else {
             queued_writes.await;
         }
-        let described = if attributes == AttributeChanges::default() {
-            self.clone().get_attributes(id).await
-        } else {
+        let described = if attributes != AttributeChanges::default() {
             let entry =
                 self.client.set_attributes(self.target.place(), attributes).await.map_err(errno);
             entry.map(|entry| self.described(id, &entry.attributes, entry.xattr_names.as_deref()))
+        } else if size.is_some() {
+            // A writer elsewhere may wait for a page whose read waits for this reply.
+            self.fetch_attributes(id).await
+        } else {
+            self.clone().get_attributes(id).await
         };
         lock(&self.mount.nodes).note_change(id);
         described

@@ -10,6 +10,7 @@ use bb_runtime::Rt;
 use fuser::Errno;
 use futures_util::future::LocalBoxFuture;
 
+use super::shrink::Request;
 use super::{Call, FileCall, ReadData, errno};
 use crate::mount::{Mount, lock};
 
@@ -60,10 +61,15 @@ impl FileCall {
         let fill = file.claim_pages(pages.clone()).await.map_err(errno)?;
         self.catch_up_with_kernel(pages.end);
         // These pages may refer to later ones, and a mapping faults beyond the kernel's size.
-        self.correct_size(&pages, pid).await;
+        self.raise_size(&pages).await;
         let mut buffer = self.mount.buffers.take(len);
         let read = file.read_pages(fill, &mut buffer[..len], offset).await.map_err(errno)?;
-        Ok(ReadData::new(self.worker.clone(), buffer, read))
+        let data = ReadData::new(self.worker.clone(), buffer, read);
+        // The kernel fills the rest with zeros. A truncate may have come during the read.
+        if pages.end > file.size_hint() {
+            self.lower_size(file.size_hint(), pid, Request::Pages).await;
+        }
+        Ok(data)
     }
 
     /// Keeps the bytes of a write claimed, if it comes from the page cache or has gone through it.

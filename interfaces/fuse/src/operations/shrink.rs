@@ -1,10 +1,12 @@
-//! Lowers the kernel's size of a file that another host has truncated.
+//! Lowers the kernel's size of a truncated file.
 //!
 //! No notification can do that, and the kernel may [discard the reply](super::size) with the size.
 //! A seek would then return the old end, and a cached read would return zeros beyond the new one. So
-//! the mount first makes calls of its own on the caller's descriptor.
+//! the mount first makes calls of its own on the caller's descriptor. That includes a truncate through
+//! this mount, because the kernel keeps the old size until the truncating thread has its reply.
 
 use std::io;
+use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,6 +41,8 @@ pub struct Shrinkage {
     truncates_applied: u32,
     writes_begun: u32,
     writes_ended: u32,
+    /// The file's size at the start of the writes that are in flight.
+    size_before_writes: u64,
 }
 
 impl Shrinkage {
@@ -47,9 +51,14 @@ impl Shrinkage {
         self.size_max = self.size_max.max(size);
     }
 
-    /// Records a truncate through this mount, whose reply the kernel always applies.
-    pub const fn note_own_truncate(&mut self, size: u64) {
-        self.size_max = size;
+    /// The bytes for which the kernel's pages may have zeros, because a write in flight has brought
+    /// the file to `size` and has not dropped those pages yet. The kernel must not get that size first.
+    pub fn padded_range(&self, size: u64) -> Option<Range<u64>> {
+        if self.writes_begun == self.writes_ended || size == self.size_before_writes {
+            return None;
+        }
+        let start = if size < self.size_before_writes { 0 } else { self.size_before_writes };
+        Some(start..u64::MAX)
     }
 
     /// True if the kernel may have more than the current `size`.
@@ -81,6 +90,9 @@ impl FileCall {
 
     pub(super) fn begin_write(&self, end: u64) -> WriteInFlight<'_> {
         self.with_shrinkage(|shrinkage| {
+            if shrinkage.writes_begun == shrinkage.writes_ended {
+                shrinkage.size_before_writes = self.open.file.size_hint();
+            }
             shrinkage.writes_begun = shrinkage.writes_begun.wrapping_add(1);
         });
         WriteInFlight { call: self, end }
@@ -103,30 +115,42 @@ impl FileCall {
             let file = Arc::new(self.mount.invalidator.helpers.run(find).await?);
             match request {
                 Request::Size => self.lower_before_call(file, size, before.writes_ended).await,
-                Request::Pages => self.lower_during_read(file, size).await,
+                Request::Pages => self.lower_during_read(file, size).await.map(|()| true),
             }
         };
-        if let Ok(Err(error)) = self.worker.rt.timeout(WAIT_MAX, Box::pin(lowering)).await {
-            tracing::debug!(pid, %error, "cannot lower the kernel's size of a truncated file");
-            // A mapping needs no descriptor, but the next seek or read has one.
-            if request == Request::Pages {
-                return;
+        match self.worker.rt.timeout(WAIT_MAX, Box::pin(lowering)).await {
+            // A truncate through this mount is in flight. A read of pages waits for it.
+            Ok(Ok(false)) => return,
+            Ok(Err(error)) => {
+                tracing::debug!(pid, %error, "cannot lower the kernel's size of a truncated file");
+                // A mapping needs no descriptor, but the next seek or read has one.
+                if request == Request::Pages {
+                    return;
+                }
             }
+            Ok(Ok(true)) | Err(_) => {}
         }
         self.with_shrinkage(|shrinkage| {
             shrinkage.truncates_applied = shrinkage.truncates_applied.max(before.truncates_seen);
         });
     }
 
-    async fn lower_before_call(&self, file: Arc<OwnedFd>, size: u64, ended: u32) -> io::Result<()> {
+    /// Returns false if the kernel still has the larger size.
+    async fn lower_before_call(
+        &self,
+        file: Arc<OwnedFd>,
+        size: u64,
+        ended: u32,
+    ) -> io::Result<bool> {
         let helpers = &self.mount.invalidator.helpers;
         let for_stat = file.clone();
-        helpers.run(move || refresh_by_stat(&for_stat, size)).await?;
+        let is_lowered = helpers.run(move || refresh_by_stat(&for_stat, size)).await?;
         // A seek holds the inode's lock, so a write shows that the caller is reading.
         if self.with_shrinkage(|shrinkage| shrinkage.writes_begun) == Some(ended) {
-            return Ok(());
+            return Ok(is_lowered);
         }
-        helpers.run(move || refresh_under_lock(&file)).await
+        helpers.run(move || refresh_under_lock(&file)).await?;
+        Ok(true)
     }
 
     /// The calls lower the size, but then wait for the pages that the request has locked.
@@ -166,15 +190,15 @@ fn stat_size(file: &OwnedFd, flags: AtFlags) -> io::Result<u64> {
     Ok(statx(file, "", AtFlags::EMPTY_PATH | flags, StatxFlags::SIZE)?.stx_size)
 }
 
-/// Repeats a stat until the kernel has applied its reply.
-fn refresh_by_stat(file: &OwnedFd, mut size: u64) -> io::Result<()> {
+/// Repeats a stat until the kernel has applied its reply. Returns false if it never has.
+fn refresh_by_stat(file: &OwnedFd, mut size: u64) -> io::Result<bool> {
     for _ in 0..STATS_MAX {
         if stat_size(file, AtFlags::STATX_DONT_SYNC)? <= size {
-            break;
+            return Ok(true);
         }
         size = stat_size(file, AtFlags::STATX_FORCE_SYNC)?;
     }
-    Ok(())
+    Ok(false)
 }
 
 /// Sets no attribute. The kernel always applies that reply, and it first waits for the writes in

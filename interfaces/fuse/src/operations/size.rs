@@ -76,27 +76,31 @@ impl KernelFile {
     }
 }
 
-impl FileCall {
-    /// Gives the kernel the client's size, for a mapping or a splice, which do not ask for it. The
-    /// thread `pid` may be reading the pages `locked`.
-    pub(super) async fn correct_size(&self, locked: &Range<u64>, pid: u32) {
-        if locked.end > self.open.file.size_hint() {
-            self.lower_size(self.open.file.size_hint(), pid, Request::Pages).await;
-        }
-        self.raise_size(locked).await;
+impl Node {
+    /// See [`Shrinkage::padded_range`].
+    pub fn padded_range(&self, size: u64) -> Option<Range<u64>> {
+        let may_have_pages = self.cached_opens > 0 || self.has_read_pages;
+        self.kernel.shrinkage.padded_range(size).filter(|_| may_have_pages)
     }
+}
 
-    /// Like [`Self::correct_size`], but only for a larger size.
+impl FileCall {
+    /// Gives the kernel the client's size if that is larger, for a mapping or a splice, which do not
+    /// ask for it. The caller may be reading the pages `locked`.
     pub(super) async fn raise_size(&self, locked: &Range<u64>) {
         let size = self.open.file.size_hint();
         let id = self.open.node;
-        {
+        let padded = {
             let mut nodes = lock(&self.mount.nodes);
             let is_larger = |node: &&mut Node| node.kernel.size_min.is_some_and(|min| min < size);
             let Some(node) = nodes.get(id).filter(is_larger) else { return };
             node.kernel.note_extension(size);
-        }
-        let raised = self.mount.invalidator.pages_and_size(id, Vec::new(), size);
+            node.padded_range(size)
+        };
+        let unlocked =
+            |range: Range<u64>| [range.start..locked.start, range.start.max(locked.end)..range.end];
+        let pages = padded.into_iter().flat_map(unlocked).collect();
+        let raised = self.mount.invalidator.pages_and_size(id, pages, size);
         if !locked.contains(&(size - 1)) {
             let _ = self.worker.rt.timeout(RAISE_WAIT_MAX, raised).await;
         }
@@ -119,12 +123,16 @@ impl FileCall {
             refuse_size_of_self_copy(&self.mount, &self.worker.client, pid, id).await?;
         }
         self.lower_size(size, pid, Request::Size).await;
-        let before = lock(&self.mount.nodes).get(id).ok_or(Errno::ESTALE)?.kernel;
-        let delivery = before.delivery(size);
-        if let Delivery::Notification { drops_pages } = delivery {
+        let (delivery, padded) = {
+            let mut nodes = lock(&self.mount.nodes);
+            let node = nodes.get(id).ok_or(Errno::ESTALE)?;
+            (node.kernel.delivery(size), node.padded_range(size))
+        };
+        if delivery != Delivery::Reply || padded.is_some() {
             // Another writer has had to recall the pages that it has changed.
-            let pages =
-                Vec::from_iter((drops_pages && !file.are_pages_claimed()).then_some(0..u64::MAX));
+            let drops_all = delivery == Delivery::Notification { drops_pages: true }
+                && !file.are_pages_claimed();
+            let pages = Vec::from_iter(if drops_all { Some(0..u64::MAX) } else { padded });
             let _ = self.mount.invalidator.pages_and_size(id, pages, size).await;
         }
         let mut nodes = lock(&self.mount.nodes);

@@ -13,6 +13,7 @@ use crate::support::mount::{TestMount, can_mount, output_of};
 use crate::support::{TestCluster, random};
 
 const CALLS: u32 = 600;
+const LOG_RECORDS: u32 = 400;
 
 fn open_for_update(mount: &TestMount, name: &str) -> File {
     let mut options = OpenOptions::new();
@@ -224,6 +225,55 @@ fn real_busy_file_ends_where_another_mount_has_truncated_it() {
             let wrong = calls_beyond_the_end(&mounts, disturbance);
             assert!(wrong.is_empty(), "{name} kernel, beside {disturbance:?}: {wrong:?}");
         }
+    }
+}
+
+/// Follows a log on the first mount while `appender` extends it and that mount truncates it. Returns
+/// the lengths of the reads that had zeros.
+fn reads_with_zeros(mounts: &[TestMount; 2], appender: usize) -> Vec<usize> {
+    let name = format!("log-{appender}");
+    let path = mounts[0].path().join(&name);
+    std::fs::write(&path, b"").expect("creates");
+    let readers = [(); 3].map(|()| File::open(&path).expect("opens"));
+    let truncater = OpenOptions::new().write(true).open(&path).expect("opens");
+    let mut log =
+        OpenOptions::new().append(true).open(mounts[appender].path().join(&name)).expect("opens");
+    let is_done = AtomicBool::new(false);
+    let follow = |reader: &File, asks_for_size: bool| {
+        let mut wrong = Vec::new();
+        let mut data = [0; 4_096];
+        while !is_done.load(Ordering::Relaxed) {
+            if asks_for_size {
+                reader.metadata().expect("fstat");
+            }
+            let len = reader.read_at(&mut data, 0).expect("reads");
+            wrong.extend(data[..len].contains(&0).then_some(len));
+        }
+        wrong
+    };
+    std::thread::scope(|scope| {
+        let start = |(number, reader)| scope.spawn(move || follow(reader, number == 0));
+        let followers: Vec<_> = readers.iter().enumerate().map(start).collect();
+        let rotated = (0..LOG_RECORDS).try_for_each(|record| match record % 4 {
+            3 => truncater.set_len(0),
+            _ => log.write_all(b"a record\n"),
+        });
+        is_done.store(true, Ordering::Relaxed);
+        rotated.expect("appends and truncates");
+        followers.into_iter().flat_map(|follower| follower.join().expect("follows")).collect()
+    })
+}
+
+#[test]
+fn real_followers_of_a_rotated_log_read_no_zeros() {
+    if !can_mount() {
+        return;
+    }
+    let cluster = one_server();
+    let mounts = [(); 2].map(|()| TestMount::new(&cluster, &[]));
+    for appender in 0..mounts.len() {
+        let wrong = reads_with_zeros(&mounts, appender);
+        assert!(wrong.is_empty(), "with appends on mount {appender}: {wrong:?}");
     }
 }
 
