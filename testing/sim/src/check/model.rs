@@ -153,13 +153,14 @@ impl Model {
     }
 
     /// Records a successful fsync or close: all writes of `actor` that returned before `before` are
-    /// durable.
-    pub fn synced(&mut self, file: u64, actor: Actor, before: Moment) {
+    /// durable. An open gets no error for a write that was lost before it was `opened`.
+    pub fn synced(&mut self, file: u64, actor: Actor, opened: Moment, before: Moment) {
         let now = self.next_moment();
+        let since = if self.writes_may_fail { opened } else { Moment::default() };
         let Some(model) = self.files.get_mut(&file) else { return };
         for write in &mut model.writes {
             let covered = write.actor == actor && write.returned.is_some_and(|at| at < before);
-            if covered && write.durable.is_none() {
+            if covered && write.begun > since && write.durable.is_none() {
                 write.durable = Some(now);
             }
         }
@@ -433,9 +434,23 @@ mod tests {
         assert!(read(&mut model, B, Some(write)).is_ok(), "may already be visible");
         assert!(read(&mut model, A, None).is_err(), "its writer sees it");
         let before = model.next_moment();
-        model.synced(1, A, before);
+        model.synced(1, A, Moment::default(), before);
         assert!(read(&mut model, B, None).is_err());
         assert!(read(&mut model, B, Some(write)).is_ok());
+    }
+
+    #[test]
+    fn later_open_does_not_acknowledge_a_write_that_may_be_lost() {
+        let mut model = Model::with_writes_that_fail();
+        model.create(1);
+        let first_open = model.next_moment();
+        let write = model.begin_write(1, A, 0, 16);
+        model.returned(1, write);
+        let later_open = model.next_moment();
+        model.synced(1, A, later_open, later_open);
+        assert!(read(&mut model, B, None).is_ok());
+        model.synced(1, A, first_open, later_open);
+        assert!(read(&mut model, B, None).is_err());
     }
 
     #[test]

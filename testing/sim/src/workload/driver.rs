@@ -35,6 +35,8 @@ pub(super) struct OpenHandle {
     pub(super) id: u64,
     pub(super) file: File,
     pub(super) flags: i32,
+    /// When the open returned.
+    pub(super) opened: Moment,
     /// Reads must see all writes that were durable before this moment.
     pub(super) fresh: Cell<Moment>,
     /// Sizes must reflect all writes that were durable before this moment.

@@ -122,7 +122,7 @@ impl Worker {
             Ok(()) => {
                 ctx.count("fsync", "ok");
                 ctx.log_event(|| format!("c{} fsync f{} ok", actor.0, handle.id));
-                ctx.model.borrow_mut().synced(handle.id, actor, before);
+                ctx.model.borrow_mut().synced(handle.id, actor, handle.opened, before);
                 handle.fresh.set(handle.fresh.get().max(before));
                 if Self::may_write(handle) {
                     self.check_name_is_durable("fsync", handle.file.fid());
@@ -162,7 +162,7 @@ impl Worker {
                 ctx.count("close", "ok");
                 ctx.log_event(|| format!("c{} close f{} ok", actor.0, handle.id));
                 if writer {
-                    ctx.model.borrow_mut().synced(handle.id, actor, before);
+                    ctx.model.borrow_mut().synced(handle.id, actor, handle.opened, before);
                     self.check_name_is_durable("close", fid);
                 }
             }

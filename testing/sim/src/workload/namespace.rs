@@ -83,7 +83,9 @@ impl Worker {
         flags: i32,
         fresh: crate::check::model::Moment,
     ) {
-        let handle = OpenHandle { id, file, flags, fresh: Cell::new(fresh), fresh_size: fresh };
+        let opened = self.ctx.next_moment();
+        let handle =
+            OpenHandle { id, file, flags, opened, fresh: Cell::new(fresh), fresh_size: fresh };
         self.handles.borrow_mut().push(Rc::new(handle));
     }
 
