@@ -12,30 +12,6 @@ use crate::map::{ClusterMap, MapError};
 
 /// Version of the encoded state. A newer one is refused.
 const FORMAT_VERSION: u32 = 13;
-/// The version until `directory-leases` is switched on.
-const VERSION_WITHOUT_DIRECTORY_LEASES: u32 = 12;
-/// The version until format 21 is enabled.
-const VERSION_WITHOUT_OWNERS: u32 = 11;
-/// The version until format 20 is enabled.
-const VERSION_WITHOUT_FORMER_REPLICAS: u32 = 10;
-/// The version until format 19 is enabled.
-const VERSION_WITHOUT_CLAIMS: u32 = 9;
-/// The version until the first failure domain.
-const VERSION_WITHOUT_DOMAINS: u32 = 8;
-/// The version until write-back trees can follow their roots.
-const VERSION_WITHOUT_RELOCATION: u32 = 7;
-/// The version until `sync-age` is set.
-const VERSION_WITHOUT_SYNC_AGE: u32 = 6;
-/// The version until the first write-back tree.
-const VERSION_WITHOUT_WRITE_BACK: u32 = 5;
-/// The version until format 13 is enabled.
-const VERSION_WITHOUT_TRANSFERS: u32 = 4;
-/// The version until format 12 is enabled.
-const VERSION_WITHOUT_RULES: u32 = 3;
-/// The version until the first command for trees.
-const VERSION_WITHOUT_TREES: u32 = 2;
-/// The version until the annex is enabled.
-const VERSION_WITHOUT_ANNEX: u32 = 1;
 
 /// The state that commands change. It is byte-identical on voters that applied the same commands.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -90,21 +66,7 @@ impl ClusterState {
         let map = (self.map.epoch > 0).then(|| self.map.clone());
         let has_annex = self.map.has_annex();
         StateWire {
-            version: match has_annex {
-                true if self.annex.directory_leases.is_some() => FORMAT_VERSION,
-                true if self.annex.has_format_21 => VERSION_WITHOUT_DIRECTORY_LEASES,
-                true if self.annex.former_record.is_some() => VERSION_WITHOUT_OWNERS,
-                true if self.annex.has_format_19 => VERSION_WITHOUT_FORMER_REPLICAS,
-                true if self.annex.domain_record.is_some() => VERSION_WITHOUT_CLAIMS,
-                true if self.annex.has_format_16 => VERSION_WITHOUT_DOMAINS,
-                true if self.annex.sync_age_seconds.is_some() => VERSION_WITHOUT_RELOCATION,
-                true if self.annex.has_format_14 => VERSION_WITHOUT_SYNC_AGE,
-                true if self.annex.has_format_13 => VERSION_WITHOUT_WRITE_BACK,
-                true if self.annex.has_format_12 => VERSION_WITHOUT_TRANSFERS,
-                true if self.annex.has_format_10 => VERSION_WITHOUT_RULES,
-                true => VERSION_WITHOUT_TREES,
-                false => VERSION_WITHOUT_ANNEX,
-            },
+            version: FORMAT_VERSION,
             map,
             tick: self.tick.0,
             former_lease_ms: self.former_lease_ms,

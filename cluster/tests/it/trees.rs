@@ -48,7 +48,6 @@ fn format_13_enables_the_earlier_formats_and_stays_on() {
     assert_eq!(lead(&mut state, Command::annex(bb_cluster::AnnexChange::EnableFormat12(()))), "");
     assert_eq!(start(&mut state, "/a"), "");
     assert!(state.annex.has_format_13);
-    assert_eq!(state.encode_snapshot()[1], 5);
     assert_eq!(ClusterState::decode_snapshot(&state.encode_snapshot()).unwrap(), state);
 }
 
@@ -56,14 +55,14 @@ fn format_13_enables_the_earlier_formats_and_stays_on() {
 fn first_tree_starts_format_10_and_survives_a_restore() {
     let mut state = enabled(3);
     assert_ne!(start(&mut state, "/"), "");
-    assert_eq!((state.map.command_version, state.encode_snapshot()[1]), (6, 2));
+    assert_eq!(state.map.command_version, 6);
     assert_eq!(start(&mut state, "/a"), "");
-    assert_eq!((state.map.command_version, state.encode_snapshot()[1]), (7, 3));
+    assert_eq!(state.map.command_version, 7);
     assert_eq!(ClusterState::decode_snapshot(&state.encode_snapshot()).unwrap(), state);
     let survey = QuorumSurvey { annex: state.annex.encode_to_vec(), ..QuorumSurvey::default() };
     state.map.epoch = GENERATION_STRIDE;
     let restored = restored_state(state.map, &[survey, QuorumSurvey::default()], 9).unwrap();
-    assert_eq!((restored.encode_snapshot()[1], restored.annex.trees), (3, state.annex.trees));
+    assert_eq!(restored.annex.trees, state.annex.trees);
 }
 
 #[test]
@@ -125,7 +124,6 @@ fn write_back_tree_leaves_the_registry_only_after_it_was_sealed() {
     let new = Tree { mode, write_back: Some(bb_cluster::WriteBack::default()), ..tree("/a") };
     let command = Command::tree(TreeChange::Start(new));
     assert_eq!((command.version, lead(&mut state, command)), (11, String::new()));
-    assert_eq!(state.encode_snapshot()[1], 6);
     assert_eq!(ClusterState::decode_snapshot(&state.encode_snapshot()).unwrap(), state);
     let id = state.annex.trees[0].id;
     let mut change = |change| {

@@ -36,13 +36,13 @@ struct LocalRecord {
     /// From version 2 on.
     #[prost(uint32, optional, tag = "6")]
     shards: Option<u32>,
-    /// Absent for the default chunk size. It does not raise the version.
+    /// Absent for the default chunk size.
     #[prost(uint32, optional, tag = "7")]
     chunk_log2: Option<u32>,
     /// From version 3 on. It has trees from version 4 on, and QoS rules from version 5 on.
     #[prost(message, optional, tag = "8")]
     annex: Option<Annex>,
-    /// See [`LocalState::mark`]. It does not raise the version.
+    /// See [`LocalState::mark`].
     #[prost(uint64, optional, tag = "9")]
     mark: Option<u64>,
 }
@@ -89,26 +89,6 @@ impl LocalState {
         self.shards.unwrap_or(1)
     }
 
-    /// The oldest version that has all fields in use.
-    const fn version(&self) -> u32 {
-        match (&self.annex, self.shards) {
-            (Some(annex), _) if annex.directory_leases.is_some() => FORMAT_VERSION,
-            (Some(annex), _) if annex.has_format_21 => 13,
-            (Some(annex), _) if annex.former_record.is_some() => 12,
-            (Some(annex), _) if annex.has_format_19 => 11,
-            (Some(annex), _) if annex.domain_record.is_some() => 10,
-            (Some(annex), _) if annex.has_format_16 => 9,
-            (Some(annex), _) if annex.sync_age_seconds.is_some() => 8,
-            (Some(annex), _) if annex.has_format_14 => 7,
-            (Some(annex), _) if annex.has_format_13 => 6,
-            (Some(annex), _) if annex.has_format_12 => 5,
-            (Some(annex), _) if annex.has_format_10 => 4,
-            (Some(_), _) => 3,
-            (None, Some(_)) => 2,
-            (None, None) => 1,
-        }
-    }
-
     /// Applies a record or a snapshot.
     ///
     /// # Errors
@@ -137,7 +117,7 @@ impl LocalState {
     /// Encodes a snapshot.
     pub fn snapshot(&self) -> Vec<u8> {
         LocalRecord {
-            version: self.version(),
+            version: FORMAT_VERSION,
             shards: self.shards,
             chunk_log2: Some(self.chunk.encode()).filter(|log2| *log2 != 0),
             map: Some(self.map.clone()),
@@ -210,7 +190,7 @@ impl LocalStore {
         boxed(|| async move {
             assert!(incarnation.0 > self.state.borrow().incarnation, "incarnations only increase");
             let record = LocalRecord {
-                version: self.state.borrow().version(),
+                version: FORMAT_VERSION,
                 incarnation: Some(incarnation.0),
                 ..LocalRecord::default()
             };
@@ -230,8 +210,8 @@ impl LocalStore {
         // The state changes first, because a checkpoint may supersede the record at any time.
         let mark = self.state.borrow().mark() + 1;
         self.state.borrow_mut().mark = Some(mark);
-        let version = self.state.borrow().version();
-        let record = LocalRecord { version, mark: Some(mark), ..LocalRecord::default() };
+        let record =
+            LocalRecord { version: FORMAT_VERSION, mark: Some(mark), ..LocalRecord::default() };
         let bytes = record.encode_to_vec();
         let mut reservation = self.log.admit(Class::Control, bytes.len()).await?;
         self.log.append(Stream::Node.id(), &mut reservation, &bytes)?.durable.await?;

@@ -3,7 +3,7 @@
 //! ```text
 //! offset  bytes  field
 //!      0      4  magic "BBPR"
-//!      4      1  version, 5 to 12
+//!      4      1  version, at most 12
 //!      5      1  table
 //!      6      2  0
 //!      8      8  configuration number under which it was numbered
@@ -22,25 +22,13 @@ use bb_proto::{ConfigNumber, DecodeError, PartitionId, Reader};
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-use super::file::{FileChange, FileMutation};
 use super::mutation::Mutation;
-use super::pg::mutation::PgMutation;
-use super::region::mutation::RegionMutation;
-use super::session::{SessionChange, SessionMutation};
 
 /// Size of the record header.
 pub const RECORD_HEADER_BYTES: usize = 40;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"BBPR");
 const VERSION: u8 = 12;
-const FENCE_VERSION: u8 = 11;
-const NAMES_VERSION: u8 = 10;
-const TRANSFERS_VERSION: u8 = 9;
-const QOS_VERSION: u8 = 8;
-const COMMITS_VERSION: u8 = 7;
-const KEEP_TIMES_VERSION: u8 = 6;
-/// The version of the records that need no later one.
-const BASE_VERSION: u8 = 5;
 
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned, Clone, Copy)]
 #[repr(C)]
@@ -112,26 +100,7 @@ pub fn number_record(record: &mut [u8], numbers: RecordNumbers, mutation: &Mutat
     let (header, body) = record.split_at_mut(RECORD_HEADER_BYTES);
     let wire = RecordWire {
         magic: U32::new(MAGIC),
-        version: match mutation {
-            Mutation::File(FileMutation { change: FileChange::KeepTimes { .. }, .. }) => {
-                KEEP_TIMES_VERSION
-            }
-            Mutation::Pg(PgMutation::Commits(_)) => COMMITS_VERSION,
-            Mutation::Session(SessionMutation { change: SessionChange::Usage(_), .. }) => {
-                QOS_VERSION
-            }
-            Mutation::File(FileMutation { change: FileChange::Enqueue(queued), .. })
-                if queued.payer.is_some() =>
-            {
-                QOS_VERSION
-            }
-            Mutation::Transfer(_) => TRANSFERS_VERSION,
-            Mutation::Name(_) => NAMES_VERSION,
-            Mutation::File(FileMutation { change: FileChange::Fence { .. }, .. }) => FENCE_VERSION,
-            Mutation::File(file) if file.change.needs_format_21() => VERSION,
-            Mutation::Region(RegionMutation::Mark { .. }) => VERSION,
-            _ => BASE_VERSION,
-        },
+        version: VERSION,
         table: mutation.table() as u8,
         reserved: U16::ZERO,
         config: U64::new(numbers.config.0),

@@ -3,7 +3,7 @@
 //! ```text
 //! offset  bytes  field
 //!      0      4  magic "BBPS"
-//!      4      4  version, 5 to 10
+//!      4      4  version, at most 10
 //!      8      8  length of the state
 //!     16         the state (canonical), then the logged tail: a count, and each record with its
 //!                length before it
@@ -23,12 +23,6 @@ use super::table::{take_u32, take_u64};
 
 const MAGIC: u32 = u32::from_le_bytes(*b"BBPS");
 const VERSION: u32 = 10;
-const NAMES_VERSION: u32 = 9;
-const TRANSFERS_VERSION: u32 = 8;
-const JOBS_VERSION: u32 = 7;
-const KEPT_CTIME_VERSION: u32 = 6;
-/// The version of the snapshots that need no later one.
-const BASE_VERSION: u32 = 5;
 
 /// Position of the state's length field.
 const LENGTH_AT: Range<usize> = 8..16;
@@ -56,15 +50,7 @@ impl SnapshotHead {
         let state_bytes = usize::try_from(source.item(PartitionState::memory_bytes).await?);
         let mut out = Writer::with_capacity(EMPTY_BYTES + state_bytes.unwrap_or(0));
         put_u32(&mut out, MAGIC);
-        let version = |state: &PartitionState| match state.sessions.jobs.is_empty() {
-            _ if state.files.needs_format_21() => VERSION,
-            _ if !state.names.is_empty() => NAMES_VERSION,
-            _ if !state.transfers.is_empty() => TRANSFERS_VERSION,
-            false => JOBS_VERSION,
-            true if state.files.has_kept_ctime() => KEPT_CTIME_VERSION,
-            true => BASE_VERSION,
-        };
-        put_u32(&mut out, source.item(version).await?);
+        put_u32(&mut out, VERSION);
         put_u64(&mut out, 0);
         encode_state(source, &mut out).await?;
         let state_bytes = (out.written().len() - LENGTH_AT.end) as u64;

@@ -224,20 +224,6 @@ pub enum FileChange {
     Release,
 }
 
-impl FileChange {
-    /// True if servers before format 21 cannot decode the change.
-    pub const fn needs_format_21(&self) -> bool {
-        matches!(
-            self,
-            Self::Create { owner: Some(_), .. }
-                | Self::SetOwner(_)
-                | Self::SetEmptied
-                | Self::Retain { .. }
-                | Self::Release
-        )
-    }
-}
-
 /// The reason why a change was rejected. The record is unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FileRejection {

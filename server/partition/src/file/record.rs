@@ -246,11 +246,6 @@ impl FileRecord {
         self.rare().retention.as_deref().copied().filter(|retention| now < retention.until)
     }
 
-    /// True if the record has a field that servers before format 21 cannot decode.
-    pub fn needs_format_21(&self) -> bool {
-        self.owner.is_some() || self.rare().emptied || self.rare().retention.is_some()
-    }
-
     /// True if the record was restored from surviving regions, and has no BFS handle yet.
     pub fn is_unidentified(&self) -> bool {
         self.key.handle.is_empty()

@@ -39,10 +39,6 @@ pub struct FileTable {
     epoch_floor: TruncateEpoch,
     memory_bytes: u64,
     pinned: BTreeSet<Fid>,
-    /// The number of records with a kept ctime.
-    kept_ctimes: usize,
-    /// The number of records that need format 21.
-    of_format_21: usize,
 }
 
 impl FileTable {
@@ -68,20 +64,8 @@ impl FileTable {
         self.pinned.range((from, Bound::Unbounded)).next().copied()
     }
 
-    /// True if a record has a kept ctime, which needs a snapshot of version 6.
-    pub const fn has_kept_ctime(&self) -> bool {
-        self.kept_ctimes > 0
-    }
-
-    /// True if a record has a field of format 21.
-    pub const fn needs_format_21(&self) -> bool {
-        self.of_format_21 > 0
-    }
-
     fn insert(&mut self, fid: Fid, record: FileRecord) -> Option<FileRecord> {
         self.memory_bytes += record.memory_bytes();
-        self.kept_ctimes += usize::from(record.kept_ctime_ns != 0);
-        self.of_format_21 += usize::from(record.needs_format_21());
         self.pinned.extend(record.rare().pinned.then_some(fid));
         self.records.insert(fid, record)
     }
@@ -139,8 +123,6 @@ impl FileTable {
         if let Some(record) = self.records.remove(&fid) {
             self.memory_bytes -= record.memory_bytes();
             self.pinned.remove(&fid);
-            self.kept_ctimes -= usize::from(record.kept_ctime_ns != 0);
-            self.of_format_21 -= usize::from(record.needs_format_21());
             self.epoch_floor = self.epoch_floor.max(record.epoch);
         }
         FileOutcome::Done
@@ -156,11 +138,7 @@ impl FileTable {
             return FileOutcome::Rejected(FileRejection::Unknown);
         };
         let (before, was_pinned) = (record.memory_bytes(), record.rare().pinned);
-        self.kept_ctimes -= usize::from(record.kept_ctime_ns != 0);
-        self.of_format_21 -= usize::from(record.needs_format_21());
         let outcome = change(record);
-        self.of_format_21 += usize::from(record.needs_format_21());
-        self.kept_ctimes += usize::from(record.kept_ctime_ns != 0);
         match (was_pinned, record.rare().pinned) {
             (false, true) => _ = self.pinned.insert(fid),
             (true, false) => _ = self.pinned.remove(&fid),
