@@ -73,7 +73,8 @@ pub fn seconds(text: &str) -> Parsed {
         return any(text);
     }
     let seconds = parse_duration_ms(text).map(|ms| ms as f64 / 1000.0).filter(is_valid);
-    let reason = "is not a number of seconds, or a time such as 500ms";
+    let reason =
+        "is not a number of seconds, or a time such as 500ms or 1h30m, with larger units first";
     seconds.map(|seconds| seconds.to_string()).ok_or_else(|| reason.to_owned())
 }
 

@@ -120,6 +120,10 @@ impl BackingReader {
     ) -> Result<Buf> {
         if order != AccessPattern::Random {
             let cached = cache_range(inode, range, order);
+            debug_assert!(
+                cached.start <= range.start && range.end <= cached.end,
+                "an entry holds the whole request"
+            );
             let key = self.key_of(page, &cached);
             match self.read_through_cached(inode, capability, key, &cached).await {
                 Ok(bytes) => {

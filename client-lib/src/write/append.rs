@@ -180,7 +180,7 @@ impl Append<'_> {
         let geometry = loop {
             match writer.groups.geometry() {
                 Some(geometry) => break geometry,
-                None => writer.groups.wait_for_devices().await?,
+                None => _ = writer.groups.wait_for_devices(writer.rpc.deadline()).await?,
             }
         };
         let layout = PgLayout::fit(geometry, len, writer.rpc.chunk_size().log2_for(len, 1))

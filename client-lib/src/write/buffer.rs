@@ -167,7 +167,7 @@ impl Writer {
         let Some(geometry) = self.groups.geometry() else {
             // Too few devices are available. A sealed group would wait for them, so the writer does
             // too.
-            return self.groups.wait_for_devices().await;
+            return self.groups.wait_for_devices(self.rpc.deadline()).await.map(drop);
         };
         let full = PgLayout::full(geometry, 14);
         let (first, have) = match &*inode.open_group.borrow() {

@@ -137,11 +137,11 @@ impl GroupStore {
         Some(usable)
     }
 
-    pub(super) async fn wait_for_devices(&self) -> Result<()> {
-        let deadline = self.rpc.deadline();
+    /// Returns the geometry of new groups, once enough devices are available for one.
+    pub(super) async fn wait_for_devices(&self, deadline: Instant) -> Result<Geometry> {
         for attempt in 0.. {
-            if self.geometry().is_some() {
-                return Ok(());
+            if let Some(geometry) = self.geometry() {
+                return Ok(geometry);
             }
             if self.rpc.is_overdue(deadline) {
                 break;
@@ -296,30 +296,19 @@ impl GroupStore {
     /// Selects the data for the next id: as much of the uncommitted data as fits the current
     /// geometry.
     async fn share(&self, group: &SealedGroup, deadline: Instant) -> Result<Share> {
-        for attempt in 0.. {
-            if let Some(geometry) = self.geometry() {
-                let left = group.uncommitted.borrow();
-                let begin = left.iter().map(|f| f.pg_offset as usize).min().unwrap_or(0);
-                let end = left.iter().map(|f| (f.pg_offset + f.len) as usize).max().unwrap_or(0);
-                let chunk_log2 = self.rpc.chunk_size().log2_for(end - begin, left.len());
-                let full = PgLayout::full(geometry, chunk_log2);
-                let base =
-                    if end <= full.data_bytes() { 0 } else { begin & !(full.block_bytes() - 1) };
-                let limit = base + full.data_bytes();
-                let fragments = clip(&left, base, limit);
-                let used = end.min(limit) - base;
-                let codec = self.rpc.map().codec;
-                let layout = PgLayout::fit(geometry, used, chunk_log2).with_codec(codec);
-                return Ok(Share { fragments, base, used, layout });
-            }
-            if self.rpc.is_overdue(deadline) {
-                break;
-            }
-            self.rpc.waiting_for_devices(deadline, &self.options);
-            self.rpc.back_off(attempt).await;
-            self.rpc.refresh_map().await;
-        }
-        Err(Error::TooFewDevices)
+        let geometry = self.wait_for_devices(deadline).await?;
+        let left = group.uncommitted.borrow();
+        let begin = left.iter().map(|f| f.pg_offset as usize).min().unwrap_or(0);
+        let end = left.iter().map(|f| (f.pg_offset + f.len) as usize).max().unwrap_or(0);
+        let chunk_log2 = self.rpc.chunk_size().log2_for(end - begin, left.len());
+        let full = PgLayout::full(geometry, chunk_log2);
+        let base = if end <= full.data_bytes() { 0 } else { begin & !(full.block_bytes() - 1) };
+        let limit = base + full.data_bytes();
+        let fragments = clip(&left, base, limit);
+        let used = end.min(limit) - base;
+        let codec = self.rpc.map().codec;
+        let layout = PgLayout::fit(geometry, used, chunk_log2).with_codec(codec);
+        Ok(Share { fragments, base, used, layout })
     }
 
     /// Groups fragments by partition, sorted by partition.

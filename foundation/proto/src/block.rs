@@ -141,15 +141,6 @@ impl From<&CapabilityWire> for Capability {
     }
 }
 
-/// Smallest block that holds `bytes`: a power of two from 4 KiB to 1 MiB.
-pub const fn block_bytes_for(bytes: usize) -> Option<usize> {
-    if bytes > 1 << 20 {
-        return None;
-    }
-    let floor = if bytes < 4096 { 4096 } else { bytes };
-    Some(floor.next_power_of_two())
-}
-
 /// Writes one block of a parity group. The payload is the block, of `2^block_log2` bytes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PutBlock {

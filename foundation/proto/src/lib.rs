@@ -47,9 +47,7 @@ pub mod unmap;
 mod wire;
 pub mod write_back;
 
-pub use block::{
-    Capability, GetBlock, GetBlockReply, PAGE_LOG2, PutBlock, Rights, block_bytes_for,
-};
+pub use block::{Capability, GetBlock, GetBlockReply, PAGE_LOG2, PutBlock, Rights};
 pub use commit::{
     Commit, FRAGMENTS_MAX, Fragment, Member, PG_DATA_BYTES_MAX, PgBody, PgDescriptor,
 };

@@ -60,6 +60,7 @@ impl Marks {
         let mut batches = Vec::new();
         while left.start < left.end {
             let (groups, range) = next_groups(&partition.state(), id, left);
+            assert!(range.end > left.start, "each batch of a mark covers some bytes");
             left.start = range.end;
             batches.push((groups, range));
         }

@@ -141,7 +141,7 @@ fn seconds_or_never(text: &str) -> Parsed<i32> {
     }
     let ms = parse_duration_ms(text).filter(|ms| ms.is_multiple_of(1000));
     ms.and_then(|ms| i32::try_from(ms / 1000).ok())
-        .ok_or("a time in whole seconds, such as 90, 10m, 1h30m or 7d, or never")
+        .ok_or("a time in whole seconds, such as 90, 10m, 1h30m or 7d, or never; larger units come first, and days have no fraction")
 }
 
 fn percent(text: &str) -> Option<u8> {

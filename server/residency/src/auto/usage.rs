@@ -210,6 +210,7 @@ impl Reports {
     /// See [`ResidencyService::report_shard`].
     async fn add_shard(&self, own: ShardUsage) -> Option<Report> {
         let shared = &self.ctx.shared;
+        assert!(own.shard < shared.shard.count, "the sum waits for one report of each shard");
         let now = self.ctx.rt.now();
         let node = {
             let mut by_shard = self.by_shard.borrow_mut();
