@@ -243,6 +243,10 @@ impl File {
         }
     }
 
+    pub(crate) fn has_page_cache(&self) -> bool {
+        self.current().inode.page_cache.borrow().is_some()
+    }
+
     pub(crate) fn has_outdated_pages(&self) -> bool {
         self.inode.holder.borrow().as_ref().is_some_and(|holder| holder.has_outdated_pages())
     }

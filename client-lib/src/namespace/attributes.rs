@@ -117,6 +117,10 @@ impl Client {
             opened => opened?,
         };
         let truncated = file.truncate_after(size, queued_writes).await;
+        if file.has_page_cache() {
+            // The close may wait for a page whose read waits for this call. The drop runs it later.
+            return truncated;
+        }
         truncated.and(file.close().await)
     }
 

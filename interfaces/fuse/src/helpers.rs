@@ -27,6 +27,7 @@ struct Queue {
     jobs: VecDeque<Box<dyn FnOnce() + Send>>,
     /// The threads that have no job.
     available: usize,
+    thread_ids: Vec<u32>,
 }
 
 impl Helpers {
@@ -51,6 +52,11 @@ impl Helpers {
         self.start(work).await.map_err(io::Error::other)?
     }
 
+    /// True if a request with this thread id comes from a helper.
+    pub fn has_thread(&self, id: u32) -> bool {
+        lock(&self.0.queue).thread_ids.contains(&id)
+    }
+
     fn provide_thread(&self, queue: &mut Queue) {
         if queue.available > 0 || queue.jobs.is_empty() {
             return;
@@ -66,7 +72,9 @@ impl Helpers {
     }
 
     fn serve(&self) {
+        let id = rustix::thread::gettid().as_raw_pid().cast_unsigned();
         let mut queue = lock(&self.0.queue);
+        queue.thread_ids.push(id);
         loop {
             let Some(job) = queue.jobs.pop_front() else {
                 queue = self.0.has_job.wait(queue).unwrap_or_else(PoisonError::into_inner);
@@ -78,6 +86,7 @@ impl Helpers {
             job();
             queue = lock(&self.0.queue);
             if queue.available >= AVAILABLE_MAX {
+                queue.thread_ids.retain(|other| *other != id);
                 return;
             }
             queue.available += 1;

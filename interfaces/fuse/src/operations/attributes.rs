@@ -38,6 +38,13 @@ impl Call {
     }
 
     pub async fn get_attributes(self, id: u64) -> Described {
+        // This call lowers the kernel's size. The primary may be waiting for a page that waits for it.
+        if self.mount.invalidator.helpers.has_thread(self.caller.pid)
+            && let Some(open) = self.open_file_of(id)
+        {
+            let last = lock(&self.mount.nodes).get(id).ok_or(Errno::ESTALE)?.attributes;
+            return Ok(self.described(id, &Attributes { size: open.size_hint(), ..last }, None));
+        }
         self.await_size(id).await?;
         self.fetch_attributes(id).await
     }
@@ -89,6 +96,9 @@ impl Call {
         };
         attributes.uid = host_id(attributes.uid, &self.mount.callers.users)?;
         attributes.gid = host_id(attributes.gid, &self.mount.callers.groups)?;
+        if let Some(node) = lock(&self.mount.nodes).get(id) {
+            node.kernel.shrinkage.note_writes_applied();
+        }
         self.close_unused().await;
         let queued_writes = self.worker.turns.wait(id);
         lock(&self.mount.nodes).note_change(id);

@@ -181,6 +181,7 @@ impl FileCall {
         if flags.is_some() && !self.open.is_cached {
             // The kernel may have read the old bytes into a page meanwhile, and older ones keep theirs.
             self.drop_cached_pages(range).await;
+            self.drop_padded_pages(offset + written).await;
         } else if has(libc::O_APPEND) {
             // No claim covers these pages. The kernel holds their locks until it has the reply.
             drop(self.mount.invalidator.pages(self.open.node, range));

@@ -10,12 +10,13 @@ use bb_runtime::Rt;
 use fuser::Errno;
 use futures_util::future::LocalBoxFuture;
 
-use super::shrink::Request;
 use super::{Call, FileCall, ReadData, errno};
 use crate::mount::{Mount, lock};
 
 /// The pause after a drop for which no thread could be started.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// A read of pages is repeated only if a truncate falls into it.
+const READS_MAX: u32 = 8;
 
 fn page_bytes() -> u64 {
     rustix::param::page_size() as u64
@@ -58,18 +59,20 @@ impl FileCall {
     pub async fn read_pages(&self, offset: u64, len: usize, pid: u32) -> Result<ReadData, Errno> {
         let file = &self.open.file;
         let pages = offset..(offset + len as u64).next_multiple_of(page_bytes());
-        let fill = file.claim_pages(pages.clone()).await.map_err(errno)?;
-        self.catch_up_with_kernel(pages.end);
-        // These pages may refer to later ones, and a mapping faults beyond the kernel's size.
-        self.raise_size(&pages).await;
-        let mut buffer = self.mount.buffers.take(len);
-        let read = file.read_pages(fill, &mut buffer[..len], offset).await.map_err(errno)?;
-        let data = ReadData::new(self.worker.clone(), buffer, read);
-        // The kernel fills the rest with zeros. A truncate may have come during the read.
-        if pages.end > file.size_hint() {
-            self.lower_size(file.size_hint(), pid, Request::Pages).await;
+        let mut attempts_left = READS_MAX;
+        loop {
+            let fill = file.claim_pages(pages.clone()).await.map_err(errno)?;
+            self.catch_up_with_kernel(pages.end);
+            // These pages may refer to later ones, and a mapping faults beyond the kernel's size.
+            self.raise_size(&pages).await;
+            let mut buffer = self.mount.buffers.take(len);
+            let read = file.read_pages(fill, &mut buffer[..len], offset).await.map_err(errno)?;
+            let is_short = read.0 < len;
+            attempts_left -= 1;
+            if !is_short || self.prepare_padding(pid).await || attempts_left == 0 {
+                return Ok(ReadData::new(self.worker.clone(), buffer, read));
+            }
         }
-        Ok(data)
     }
 
     /// Keeps the bytes of a write claimed, if it comes from the page cache or has gone through it.

@@ -19,8 +19,12 @@ use crate::mount_point::device_of;
 
 /// Each attempt fails only if a write or a notification falls into it.
 const STATS_MAX: usize = 4;
+/// Each drop is repeated only for a read that began before the append's offset turned out wrong.
+const DROPS_MAX: usize = 8;
 /// The calls may wait for a blocked write, or for a lock that the caller holds.
 const WAIT_MAX: Duration = Duration::from_secs(2);
+/// The next write can hide that the last one has returned: it waits for the page before it is sent.
+const APPLY_WAIT_MAX: Duration = Duration::from_millis(100);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The request whose caller needs the smaller size.
@@ -43,12 +47,21 @@ pub struct Shrinkage {
     writes_ended: u32,
     /// The file's size at the start of the writes that are in flight.
     size_before_writes: u64,
+    /// The end of an answered write, to which the kernel may have yet to raise its size.
+    unapplied_end: u64,
+    /// True if the kernel may have padded a page since a write last checked.
+    has_padded_page: bool,
 }
 
 impl Shrinkage {
     /// Records that the kernel may have this size.
     pub fn note_size(&mut self, size: u64) {
         self.size_max = self.size_max.max(size);
+    }
+
+    /// Records that the answered writes have returned, as a request under the inode's lock shows.
+    pub const fn note_writes_applied(&mut self) {
+        self.unapplied_end = 0;
     }
 
     /// The bytes for which the kernel's pages may have zeros, because a write in flight has brought
@@ -77,13 +90,14 @@ impl Drop for WriteInFlight<'_> {
     fn drop(&mut self) {
         self.call.with_shrinkage(|shrinkage| {
             shrinkage.note_size(self.end);
+            shrinkage.unapplied_end = shrinkage.unapplied_end.max(self.end);
             shrinkage.writes_ended = shrinkage.writes_ended.wrapping_add(1);
         });
     }
 }
 
 impl FileCall {
-    fn with_shrinkage<T>(&self, access: impl FnOnce(&mut Shrinkage) -> T) -> Option<T> {
+    pub(super) fn with_shrinkage<T>(&self, access: impl FnOnce(&mut Shrinkage) -> T) -> Option<T> {
         let mut nodes = lock(&self.mount.nodes);
         nodes.get(self.open.node).map(|node| access(&mut node.kernel.shrinkage))
     }
@@ -92,22 +106,45 @@ impl FileCall {
         self.with_shrinkage(|shrinkage| {
             if shrinkage.writes_begun == shrinkage.writes_ended {
                 shrinkage.size_before_writes = self.open.file.size_hint();
+                shrinkage.note_writes_applied();
             }
             shrinkage.writes_begun = shrinkage.writes_begun.wrapping_add(1);
         });
         WriteInFlight { call: self, end }
     }
 
-    /// Lowers the kernel's size to the current `size` if it may be larger. `pid` is the calling thread.
-    pub(super) async fn lower_size(&self, size: u64, pid: u32, request: Request) {
+    /// Precedes the reply to a write. The kernel then raises its size to `end`, even if the file was
+    /// truncated, and a padded page would show zeros up to there.
+    pub(super) async fn drop_padded_pages(&self, end: u64) {
+        let take = |shrinkage: &mut Shrinkage| std::mem::take(&mut shrinkage.has_padded_page);
+        for _ in 0..DROPS_MAX {
+            if end <= self.open.file.size_hint() || self.with_shrinkage(take) != Some(true) {
+                break;
+            }
+            self.drop_cached_pages(0..u64::MAX).await;
+        }
+    }
+
+    /// Precedes the reply to a read of pages that the kernel pads with zeros. Returns false if the
+    /// kernel's size had to be lowered first, because a write may have come meanwhile.
+    pub(super) async fn prepare_padding(&self, pid: u32) -> bool {
+        let has_waited = self.lower_size(self.open.file.size_hint(), pid, Request::Pages).await;
+        self.with_shrinkage(|shrinkage| shrinkage.has_padded_page = true);
+        !has_waited
+    }
+
+    /// Lowers the kernel's size to the current `size` if it may be larger, and then returns true. `pid`
+    /// is the calling thread.
+    pub(super) async fn lower_size(&self, size: u64, pid: u32, request: Request) -> bool {
         let before = self.with_shrinkage(|shrinkage| {
-            if size < shrinkage.size_max {
+            let may_rise = request == Request::Pages && size < shrinkage.unapplied_end;
+            if size < shrinkage.size_max || may_rise {
                 shrinkage.size_max = size;
                 shrinkage.truncates_seen += 1;
             }
             *shrinkage
         });
-        let Some(before) = before.filter(|before| before.may_exceed(size)) else { return };
+        let Some(before) = before.filter(|before| before.may_exceed(size)) else { return false };
         let lowering = async {
             let mount = self.mount.clone();
             let number = lock(&mount.nodes).shown_number(self.open.node);
@@ -120,12 +157,12 @@ impl FileCall {
         };
         match self.worker.rt.timeout(WAIT_MAX, Box::pin(lowering)).await {
             // A truncate through this mount is in flight. A read of pages waits for it.
-            Ok(Ok(false)) => return,
+            Ok(Ok(false)) => return false,
             Ok(Err(error)) => {
                 tracing::debug!(pid, %error, "cannot lower the kernel's size of a truncated file");
                 // A mapping needs no descriptor, but the next seek or read has one.
                 if request == Request::Pages {
-                    return;
+                    return false;
                 }
             }
             Ok(Ok(true)) | Err(_) => {}
@@ -133,6 +170,7 @@ impl FileCall {
         self.with_shrinkage(|shrinkage| {
             shrinkage.truncates_applied = shrinkage.truncates_applied.max(before.truncates_seen);
         });
+        true
     }
 
     /// Returns false if the kernel still has the larger size.
@@ -153,12 +191,26 @@ impl FileCall {
         Ok(true)
     }
 
+    /// Waits until no answered write can raise the kernel's size above `size` any more.
+    async fn await_answered_write(&self, file: &OwnedFd, size: u64) -> io::Result<()> {
+        loop {
+            let end = self.with_shrinkage(|shrinkage| shrinkage.unapplied_end).unwrap_or(0);
+            if end <= size || end <= stat_size(file, AtFlags::STATX_DONT_SYNC)? {
+                return Ok(());
+            }
+            self.worker.rt.sleep(POLL_INTERVAL).await;
+        }
+    }
+
     /// The calls lower the size, but then wait for the pages that the request has locked.
     async fn lower_during_read(&self, file: Arc<OwnedFd>, size: u64) -> io::Result<()> {
         let helpers = &self.mount.invalidator.helpers;
         // A write can hold the inode's lock while it waits for those pages, so the stat runs beside this.
         let for_lock = file.clone();
         drop(helpers.start(move || refresh_under_lock(&for_lock)));
+        let _ =
+            self.worker.rt.timeout(APPLY_WAIT_MAX, self.await_answered_write(&file, size)).await;
+        self.with_shrinkage(Shrinkage::note_writes_applied);
         let for_stat = file.clone();
         drop(helpers.start(move || refresh_by_stat(&for_stat, size)));
         while stat_size(&file, AtFlags::STATX_DONT_SYNC)? > self.open.file.size_hint() {

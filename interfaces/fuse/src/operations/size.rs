@@ -118,7 +118,7 @@ impl FileCall {
             file.size().await
         };
         let size = size.map_err(errno)?;
-        let size = lock(&self.mount.early_writes).size(id, size);
+        let mut size = lock(&self.mount.early_writes).size(id, size);
         if size == 0 {
             refuse_size_of_self_copy(&self.mount, &self.worker.client, pid, id).await?;
         }
@@ -133,7 +133,14 @@ impl FileCall {
             let drops_all = delivery == Delivery::Notification { drops_pages: true }
                 && !file.are_pages_claimed();
             let pages = Vec::from_iter(if drops_all { Some(0..u64::MAX) } else { padded });
+            let before = file.size_hint();
             let _ = self.mount.invalidator.pages_and_size(id, pages, size).await;
+            if file.size_hint() < before {
+                // A truncate has come while the notification waited for a page.
+                self.with_shrinkage(|shrinkage| shrinkage.note_size(size));
+                size = file.size_hint();
+                self.lower_size(size, pid, Request::Size).await;
+            }
         }
         let mut nodes = lock(&self.mount.nodes);
         let number = nodes.shown_number(id);

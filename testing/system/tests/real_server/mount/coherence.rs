@@ -13,7 +13,7 @@ use crate::support::mount::{TestMount, can_mount, output_of};
 use crate::support::{TestCluster, random};
 
 const CALLS: u32 = 600;
-const LOG_RECORDS: u32 = 400;
+const ROTATIONS: u32 = 150;
 
 fn open_for_update(mount: &TestMount, name: &str) -> File {
     let mut options = OpenOptions::new();
@@ -197,12 +197,7 @@ fn calls_beyond_the_end(mounts: &[TestMount; 2], disturbance: Disturbance) -> Ve
     };
     std::thread::scope(|scope| {
         scope.spawn(disturb);
-        // An append in flight can restore the old size during a splice, as posix.md says.
-        let calls: &[_] = match disturbance {
-            Disturbance::LocalAppend => &["seek", "read"],
-            _ => &["seek", "read", "sendfile"],
-        };
-        let calls = calls.iter().copied().cycle().take(12);
+        let calls = ["seek", "read", "sendfile"].into_iter().cycle().take(12);
         let wrong = calls.filter(|call| !is_right(call).unwrap_or(false)).collect();
         is_done.store(true, Ordering::Relaxed);
         wrong
@@ -228,14 +223,14 @@ fn real_busy_file_ends_where_another_mount_has_truncated_it() {
     }
 }
 
-/// Follows a log on the first mount while `appender` extends it and that mount truncates it. Returns
-/// the lengths of the reads that had zeros.
-fn reads_with_zeros(mounts: &[TestMount; 2], appender: usize) -> Vec<usize> {
-    let name = format!("log-{appender}");
+/// Follows a log on the first mount while the mounts with these numbers extend and truncate it.
+/// Returns the lengths of the reads that had zeros.
+fn reads_with_zeros(mounts: &[TestMount; 2], appender: usize, truncater: usize) -> Vec<usize> {
+    let name = format!("log-{appender}-{truncater}");
     let path = mounts[0].path().join(&name);
     std::fs::write(&path, b"").expect("creates");
     let readers = [(); 3].map(|()| File::open(&path).expect("opens"));
-    let truncater = OpenOptions::new().write(true).open(&path).expect("opens");
+    let truncater = open_for_update(&mounts[truncater], &name);
     let mut log =
         OpenOptions::new().append(true).open(mounts[appender].path().join(&name)).expect("opens");
     let is_done = AtomicBool::new(false);
@@ -254,12 +249,18 @@ fn reads_with_zeros(mounts: &[TestMount; 2], appender: usize) -> Vec<usize> {
     std::thread::scope(|scope| {
         let start = |(number, reader)| scope.spawn(move || follow(reader, number == 0));
         let followers: Vec<_> = readers.iter().enumerate().map(start).collect();
-        let rotated = (0..LOG_RECORDS).try_for_each(|record| match record % 4 {
-            3 => truncater.set_len(0),
-            _ => log.write_all(b"a record\n"),
+        let rotation = scope.spawn(|| {
+            (0..ROTATIONS).try_for_each(|_| {
+                truncater.read_at(&mut [0], 0)?;
+                truncater.set_len(0)
+            })
         });
+        let mut appended = Ok(());
+        while appended.is_ok() && !rotation.is_finished() {
+            appended = log.write_all(b"a record\n");
+        }
         is_done.store(true, Ordering::Relaxed);
-        rotated.expect("appends and truncates");
+        appended.and(rotation.join().expect("rotates")).expect("appends and truncates");
         followers.into_iter().flat_map(|follower| follower.join().expect("follows")).collect()
     })
 }
@@ -271,9 +272,9 @@ fn real_followers_of_a_rotated_log_read_no_zeros() {
     }
     let cluster = one_server();
     let mounts = [(); 2].map(|()| TestMount::new(&cluster, &[]));
-    for appender in 0..mounts.len() {
-        let wrong = reads_with_zeros(&mounts, appender);
-        assert!(wrong.is_empty(), "with appends on mount {appender}: {wrong:?}");
+    for (appender, truncater) in [(0, 0), (0, 1), (1, 0)] {
+        let wrong = reads_with_zeros(&mounts, appender, truncater);
+        assert!(wrong.is_empty(), "appends on {appender}, truncates on {truncater}: {wrong:?}");
     }
 }
 
