@@ -42,8 +42,11 @@ impl Call {
         if self.mount.invalidator.helpers.has_thread(self.caller.pid)
             && let Some(open) = self.open_file_of(id)
         {
-            let last = lock(&self.mount.nodes).get(id).ok_or(Errno::ESTALE)?.attributes;
-            return Ok(self.described(id, &Attributes { size: open.size_hint(), ..last }, None));
+            let mut nodes = lock(&self.mount.nodes);
+            let node = nodes.get(id).ok_or(Errno::ESTALE)?;
+            let size = node.kernel.shrinkage.lowered_size(open.size_hint());
+            let attributes = Attributes { size, ..node.attributes };
+            return Ok(self.mount.describe(&mut nodes, id, &attributes, None));
         }
         self.await_size(id).await?;
         self.fetch_attributes(id).await

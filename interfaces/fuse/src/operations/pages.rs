@@ -15,8 +15,6 @@ use crate::mount::{Mount, lock};
 
 /// The pause after a drop for which no thread could be started.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// A read of pages is repeated only if a truncate falls into it.
-const READS_MAX: u32 = 8;
 
 fn page_bytes() -> u64 {
     rustix::param::page_size() as u64
@@ -59,20 +57,16 @@ impl FileCall {
     pub async fn read_pages(&self, offset: u64, len: usize, pid: u32) -> Result<ReadData, Errno> {
         let file = &self.open.file;
         let pages = offset..(offset + len as u64).next_multiple_of(page_bytes());
-        let mut attempts_left = READS_MAX;
-        loop {
-            let fill = file.claim_pages(pages.clone()).await.map_err(errno)?;
-            self.catch_up_with_kernel(pages.end);
-            // These pages may refer to later ones, and a mapping faults beyond the kernel's size.
-            self.raise_size(&pages).await;
-            let mut buffer = self.mount.buffers.take(len);
-            let read = file.read_pages(fill, &mut buffer[..len], offset).await.map_err(errno)?;
-            let is_short = read.0 < len;
-            attempts_left -= 1;
-            if !is_short || self.prepare_padding(pid).await || attempts_left == 0 {
-                return Ok(ReadData::new(self.worker.clone(), buffer, read));
-            }
+        let fill = file.claim_pages(pages.clone()).await.map_err(errno)?;
+        self.catch_up_with_kernel(pages.end);
+        // These pages may refer to later ones, and a mapping faults beyond the kernel's size.
+        self.raise_size(&pages).await;
+        let mut buffer = self.mount.buffers.take(len);
+        let read = file.read_pages(fill, &mut buffer[..len], offset).await.map_err(errno)?;
+        if read.0 < len {
+            self.prepare_padding(file.size_hint().min(offset + read.0 as u64), pid).await;
         }
+        Ok(ReadData::new(self.worker.clone(), buffer, read))
     }
 
     /// Keeps the bytes of a write claimed, if it comes from the page cache or has gone through it.

@@ -51,6 +51,8 @@ pub struct Shrinkage {
     unapplied_end: u64,
     /// True if the kernel may have padded a page since a write last checked.
     has_padded_page: bool,
+    /// The size for which a short read of pages is waiting.
+    awaited_size: Option<u64>,
 }
 
 impl Shrinkage {
@@ -72,6 +74,12 @@ impl Shrinkage {
         }
         let start = if size < self.size_before_writes { 0 } else { self.size_before_writes };
         Some(start..u64::MAX)
+    }
+
+    /// The size in the reply to one of this module's calls. A local write may have brought the file to
+    /// `size` after a waiting read has got its data.
+    pub fn lowered_size(&self, size: u64) -> u64 {
+        self.awaited_size.map_or(size, |awaited| awaited.min(size))
     }
 
     /// True if the kernel may have more than the current `size`.
@@ -125,17 +133,17 @@ impl FileCall {
         }
     }
 
-    /// Precedes the reply to a read of pages that the kernel pads with zeros. Returns false if the
-    /// kernel's size had to be lowered first, because a write may have come meanwhile.
-    pub(super) async fn prepare_padding(&self, pid: u32) -> bool {
-        let has_waited = self.lower_size(self.open.file.size_hint(), pid, Request::Pages).await;
-        self.with_shrinkage(|shrinkage| shrinkage.has_padded_page = true);
-        !has_waited
+    /// Precedes the reply to a read of pages, which the kernel pads with zeros from `end` on.
+    pub(super) async fn prepare_padding(&self, end: u64, pid: u32) {
+        self.lower_size(end, pid, Request::Pages).await;
+        self.with_shrinkage(|shrinkage| {
+            shrinkage.awaited_size = None;
+            shrinkage.has_padded_page = true;
+        });
     }
 
-    /// Lowers the kernel's size to the current `size` if it may be larger, and then returns true. `pid`
-    /// is the calling thread.
-    pub(super) async fn lower_size(&self, size: u64, pid: u32, request: Request) -> bool {
+    /// Lowers the kernel's size to the current `size` if it may be larger. `pid` is the calling thread.
+    pub(super) async fn lower_size(&self, size: u64, pid: u32, request: Request) {
         let before = self.with_shrinkage(|shrinkage| {
             let may_rise = request == Request::Pages && size < shrinkage.unapplied_end;
             if size < shrinkage.size_max || may_rise {
@@ -144,7 +152,7 @@ impl FileCall {
             }
             *shrinkage
         });
-        let Some(before) = before.filter(|before| before.may_exceed(size)) else { return false };
+        let Some(before) = before.filter(|before| before.may_exceed(size)) else { return };
         let lowering = async {
             let mount = self.mount.clone();
             let number = lock(&mount.nodes).shown_number(self.open.node);
@@ -157,12 +165,12 @@ impl FileCall {
         };
         match self.worker.rt.timeout(WAIT_MAX, Box::pin(lowering)).await {
             // A truncate through this mount is in flight. A read of pages waits for it.
-            Ok(Ok(false)) => return false,
+            Ok(Ok(false)) => return,
             Ok(Err(error)) => {
                 tracing::debug!(pid, %error, "cannot lower the kernel's size of a truncated file");
                 // A mapping needs no descriptor, but the next seek or read has one.
                 if request == Request::Pages {
-                    return false;
+                    return;
                 }
             }
             Ok(Ok(true)) | Err(_) => {}
@@ -170,7 +178,6 @@ impl FileCall {
         self.with_shrinkage(|shrinkage| {
             shrinkage.truncates_applied = shrinkage.truncates_applied.max(before.truncates_seen);
         });
-        true
     }
 
     /// Returns false if the kernel still has the larger size.
@@ -205,6 +212,7 @@ impl FileCall {
     /// The calls lower the size, but then wait for the pages that the request has locked.
     async fn lower_during_read(&self, file: Arc<OwnedFd>, size: u64) -> io::Result<()> {
         let helpers = &self.mount.invalidator.helpers;
+        self.with_shrinkage(|shrinkage| shrinkage.awaited_size = Some(size));
         // A write can hold the inode's lock while it waits for those pages, so the stat runs beside this.
         let for_lock = file.clone();
         drop(helpers.start(move || refresh_under_lock(&for_lock)));
@@ -213,7 +221,7 @@ impl FileCall {
         self.with_shrinkage(Shrinkage::note_writes_applied);
         let for_stat = file.clone();
         drop(helpers.start(move || refresh_by_stat(&for_stat, size)));
-        while stat_size(&file, AtFlags::STATX_DONT_SYNC)? > self.open.file.size_hint() {
+        while stat_size(&file, AtFlags::STATX_DONT_SYNC)? > size {
             self.worker.rt.sleep(POLL_INTERVAL).await;
         }
         Ok(())
