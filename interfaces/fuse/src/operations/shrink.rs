@@ -62,8 +62,9 @@ impl Shrinkage {
     }
 
     /// Records that the answered writes have returned, as a request under the inode's lock shows.
-    pub const fn note_writes_applied(&mut self) {
-        self.unapplied_end = 0;
+    pub fn note_writes_applied(&mut self) {
+        // The kernel may have applied a write after its size was lowered.
+        self.size_max = self.size_max.max(std::mem::take(&mut self.unapplied_end));
     }
 
     /// The bytes for which the kernel's pages may have zeros, because a write in flight has brought
@@ -198,17 +199,6 @@ impl FileCall {
         Ok(true)
     }
 
-    /// Waits until no answered write can raise the kernel's size above `size` any more.
-    async fn await_answered_write(&self, file: &OwnedFd, size: u64) -> io::Result<()> {
-        loop {
-            let end = self.with_shrinkage(|shrinkage| shrinkage.unapplied_end).unwrap_or(0);
-            if end <= size || end <= stat_size(file, AtFlags::STATX_DONT_SYNC)? {
-                return Ok(());
-            }
-            self.worker.rt.sleep(POLL_INTERVAL).await;
-        }
-    }
-
     /// The calls lower the size, but then wait for the pages that the request has locked.
     async fn lower_during_read(&self, file: Arc<OwnedFd>, size: u64) -> io::Result<()> {
         let helpers = &self.mount.invalidator.helpers;
@@ -216,8 +206,12 @@ impl FileCall {
         // A write can hold the inode's lock while it waits for those pages, so the stat runs beside this.
         let for_lock = file.clone();
         drop(helpers.start(move || refresh_under_lock(&for_lock)));
-        let _ =
-            self.worker.rt.timeout(APPLY_WAIT_MAX, self.await_answered_write(&file, size)).await;
+        let applied = async {
+            while self.with_shrinkage(|shrinkage| shrinkage.unapplied_end) > Some(size) {
+                self.worker.rt.sleep(POLL_INTERVAL).await;
+            }
+        };
+        let _ = self.worker.rt.timeout(APPLY_WAIT_MAX, applied).await;
         self.with_shrinkage(Shrinkage::note_writes_applied);
         let for_stat = file.clone();
         drop(helpers.start(move || refresh_by_stat(&for_stat, size)));

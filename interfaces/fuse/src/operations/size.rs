@@ -112,17 +112,15 @@ impl FileCall {
         let id = self.open.node;
         // The kernel asks before each read of such an open, so the claims answer if they can.
         let is_cached_writer = self.open.is_cached && self.open.is_writable() && file.is_coherent();
-        let size = if is_cached_writer {
-            file.await_size().await.map(|()| file.size_hint())
-        } else {
-            file.size().await
-        };
-        let size = size.map_err(errno)?;
-        let mut size = lock(&self.mount.early_writes).size(id, size);
-        if size == 0 {
+        if is_cached_writer { file.await_size().await } else { file.size().await.map(drop) }
+            .map_err(errno)?;
+        // Each wait can let a write or a truncate pass.
+        let current_size = || lock(&self.mount.early_writes).size(id, file.size_hint());
+        if current_size() == 0 {
             refuse_size_of_self_copy(&self.mount, &self.worker.client, pid, id).await?;
         }
-        self.lower_size(size, pid, Request::Size).await;
+        self.lower_size(current_size(), pid, Request::Size).await;
+        let mut size = current_size();
         let (delivery, padded) = {
             let mut nodes = lock(&self.mount.nodes);
             let node = nodes.get(id).ok_or(Errno::ESTALE)?;
@@ -132,13 +130,15 @@ impl FileCall {
             // Another writer has had to recall the pages that it has changed.
             let drops_all = delivery == Delivery::Notification { drops_pages: true }
                 && !file.are_pages_claimed();
-            let pages = Vec::from_iter(if drops_all { Some(0..u64::MAX) } else { padded });
-            let before = file.size_hint();
-            let _ = self.mount.invalidator.pages_and_size(id, pages, size).await;
-            if file.size_hint() < before {
+            if let Some(pages) = if drops_all { Some(0..u64::MAX) } else { padded } {
+                let _ = self.mount.invalidator.pages(id, pages).await;
+                size = size.min(current_size());
+            }
+            let _ = self.mount.invalidator.pages_and_size(id, Vec::new(), size).await;
+            if current_size() < size {
                 // A truncate has come while the notification waited for a page.
                 self.with_shrinkage(|shrinkage| shrinkage.note_size(size));
-                size = file.size_hint();
+                size = current_size();
                 self.lower_size(size, pid, Request::Size).await;
             }
         }

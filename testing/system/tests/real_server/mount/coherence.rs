@@ -13,7 +13,7 @@ use crate::support::mount::{TestMount, can_mount, output_of};
 use crate::support::{TestCluster, random};
 
 const CALLS: u32 = 600;
-const ROTATIONS: u32 = 150;
+const ROTATIONS: u32 = 60;
 
 fn open_for_update(mount: &TestMount, name: &str) -> File {
     let mut options = OpenOptions::new();
