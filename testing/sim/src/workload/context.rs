@@ -260,6 +260,12 @@ impl RunContext {
                 seconds >= u64::from(self.world.setup.window_ticks / 2)
                     && error.to_string().contains("may or may not contain it")
             }
+            // Invariant 28: a reader fails beside a writer that is cut off. After a failover, a killed
+            // one looks the same until its session expires.
+            libc::EIO if error.to_string().contains("is stopped or unreachable") => {
+                let has_killed = self.world.tally.borrow().client_kills > 0;
+                self.may_break_claims.get() || has_killed && self.scenario.is_multi_node()
+            }
             libc::EIO if self.may_break_claims.get() => {
                 error.to_string().contains("did not respond while another one needed")
             }
