@@ -26,6 +26,11 @@ pub fn is_anchored(path: &[u8]) -> bool {
     path.first() == Some(&0)
 }
 
+/// True if `path` consists of a handle alone.
+pub fn is_handle(path: &[u8]) -> bool {
+    is_anchored(path) && !path.contains(&b'/')
+}
+
 /// True if `name` can be an entry of a directory.
 pub fn is_name(name: &[u8]) -> bool {
     !matches!(name, b"" | b"." | b"..") && !name.contains(&b'/') && !name.contains(&0)

@@ -508,12 +508,13 @@ pub trait Bfs {
     ) -> BfsFuture<Option<u64>>;
 
     /// Like [`Bfs::unlink`] of `path`, or with `from` like [`Bfs::rename`] to it. Fails with `EAGAIN`
-    /// if `path` names another file than `inode` immediately before the removal.
+    /// if `path` names another file immediately before the removal. `inode` is the number of `file`.
     fn remove_expected(
         &self,
         caller: &Credentials,
         from: Option<&[u8]>,
         path: &[u8],
+        file: &BfsHandle,
         inode: u64,
     ) -> BfsFuture<Option<u64>>;
 

@@ -12,14 +12,17 @@ const METHODS: [Method; 3] = [Method::KernelHandle, Method::InodeAndBirth, Metho
 
 /// The most calls for each operation and method. A create includes its path, and a new bucket for
 /// its hint.
-const BOUNDS: [(&str, [usize; 3]); 8] = [
+const BOUNDS: [(&str, [usize; 3]); 11] = [
     ("missing", [3, 4, 5]),
     ("create", [7, 15, 18]),
     ("lookup", [6, 8, 10]),
-    ("stat", [4, 4, 5]),
-    ("open", [6, 11, 13]),
+    ("stat", [3, 3, 4]),
+    ("open", [5, 10, 12]),
     ("chmod", [3, 3, 4]),
-    ("unlink", [3, 12, 15]),
+    ("unlink", [3, 6, 7]),
+    ("next", [2, 3, 4]),
+    ("removed", [2, 4, 4]),
+    ("name", [3, 6, 9]),
     ("checks", [64, 8, 8]),
 ];
 
@@ -60,11 +63,36 @@ fn traced_operations() {
             mark(method, "chmod");
             bfs.chmod(&caller, &file, 0o600).await.unwrap();
             mark(method, "unlink");
-            bfs.unlink(&caller, &name).await.unwrap();
+            let (bfs_handle, inode) = (&found.bfs_handle, found.attributes.inode);
+            bfs.remove_expected(&caller, None, &name, bfs_handle, inode).await.unwrap();
             mark(method, "end");
+            calls_of_another_node(&scratch, &bfs, method).await;
             queued_checks(&scratch, method).await;
         });
     }
+}
+
+/// The other node has used one file of a deep directory, and knows the others only by their hints.
+async fn calls_of_another_node(scratch: &Scratch, first: &PosixBfs, method: Method) {
+    std::fs::create_dir_all(scratch.bfs_path().join("1/2/3/4/5/6")).unwrap();
+    let root = user(0);
+    let create =
+        async |path: &[u8]| first.open(&root, path, O_NEW, 0o644).await.unwrap().bfs_handle;
+    let used = create(b"/1/2/3/4/5/6/used").await;
+    let next = create(b"/1/2/3/4/5/6/next").await;
+    let removed = create(b"/1/2/3/4/5/6/removed").await;
+    first.unlink(&root, b"/1/2/3/4/5/6/removed").await.unwrap();
+    let other = PosixBfs::open(&scratch.bfs_path(), Limits::default()).unwrap();
+    other.check().await.unwrap();
+    other.stat(&used).await.unwrap();
+    mark(method, "next");
+    other.stat(&next).await.unwrap();
+    mark(method, "removed");
+    assert_eq!(errno(other.stat(&removed).await), libc::ESTALE);
+    mark(method, "name");
+    let files = vec![(b"next".to_vec(), next)];
+    assert_eq!(other.fsync_names(b"/1/2/3/4/5/6", files).await, Ok(vec![true]));
+    mark(method, "end");
 }
 
 async fn queued_checks(scratch: &Scratch, method: Method) {

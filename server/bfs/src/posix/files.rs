@@ -1,6 +1,6 @@
 //! Operations by BFS handle, run with the credentials of the server or of the file's owner.
 
-use std::ffi::CString;
+use std::ffi::{CStr, CString};
 use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, Weak};
@@ -233,6 +233,26 @@ impl Inner {
         Ok(())
     }
 
+    /// Like [`Self::fsync_tag`], for the entry `name`. Returns false if that is another file.
+    fn fsync_tag_at(
+        &self,
+        root: &Root,
+        directory: &OwnedFd,
+        name: &CStr,
+        bfs_handle: &BfsHandle,
+    ) -> Result<bool, BfsError> {
+        let fd =
+            sys::open_without_links(directory.as_fd(), name, libc::O_PATH | libc::O_NOFOLLOW, 0)?;
+        if self.bfs_handle(&fd)? != *bfs_handle {
+            return Ok(false);
+        }
+        let file = despite_mode(fd.as_fd(), || lock_modes(root), || reopen(&fd, libc::O_RDONLY))?;
+        // A FUSE server may have opened whichever file has the path by now.
+        let inode = sys::status(file.as_fd(), c"")?.attributes.inode;
+        fsync(file)?;
+        Ok(root.identity.verdict.scheme()?.inode_of(bfs_handle) == Some(inode))
+    }
+
     /// Fsyncs a directory. Concurrent callers for the same directory share one fsync.
     fn fsync_directory(&self, directory: &OwnedFd) -> Result<(), BfsError> {
         let status = sys::cached_status(directory.as_fd(), c"")?;
@@ -268,13 +288,18 @@ impl Inner {
         files: &[(Vec<u8>, BfsHandle)],
     ) -> Result<Vec<bool>, BfsError> {
         // The directory was renamed or removed. The caller must locate each file individually.
-        let Ok(parent) = self.open_directory(&self.root(), directory) else {
+        let root = self.root();
+        let Ok(parent) = self.open_directory(&root, directory) else {
             return Ok(vec![false; files.len()]);
         };
+        let has_tags = root.identity.verdict.scheme()?.method == Method::InodeAndTag;
         let is_there = |(name, bfs_handle): &(Vec<u8>, BfsHandle)| {
             let Ok(name) = CString::new(name.as_slice()) else { return false };
-            self.bfs_handle_at(parent.as_fd(), &name, None).is_ok_and(|there| there == *bfs_handle)
-                && self.fsync_tag(bfs_handle).is_ok()
+            if !has_tags {
+                let there = self.bfs_handle_at(parent.as_fd(), &name, None);
+                return there.is_ok_and(|there| there == *bfs_handle);
+            }
+            self.fsync_tag_at(&root, &parent, &name, bfs_handle) == Ok(true)
         };
         // Check before the fsync: only entries that exist when it starts are durable when it ends.
         let found: Vec<bool> = files.iter().map(is_there).collect();

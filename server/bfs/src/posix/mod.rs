@@ -60,6 +60,7 @@ pub use self::identity::adopt::{
     Adoption, adopt, create_identity, drop_birth_time, remove_identity,
 };
 pub use self::identity::method::Method;
+use self::identity::tracking::Victim;
 use self::identity::verify::RootIdentity;
 use self::lustre::barrier::Barrier;
 pub use self::lustre::stripes::{STRIPE_BYTES, STRIPE_COUNT_DEFAULT, STRIPE_COUNT_MAX};
@@ -75,6 +76,7 @@ use super::{
     Bfs, BfsCalls, BfsError, BfsFuture, BfsProperties, Destination, DirPage, FoundFile, NewEntry,
     ReaderLookup, Times, Touched, XattrCall,
 };
+use crate::anchor::is_handle;
 use crate::process_id::ProcessId;
 
 /// Resource limits.
@@ -317,9 +319,19 @@ impl Inner {
         self.verify(&root).map(|()| result)
     }
 
+    /// Like [`Self::verified`], for a call that finds the file at `path`. A restored file does not
+    /// open by its old handle, so only a name can lead to one.
+    fn verified_at<T>(
+        &self,
+        path: &[u8],
+        call: impl FnOnce() -> Result<T, BfsError>,
+    ) -> Result<T, BfsError> {
+        if is_handle(path) { call() } else { self.verified(call) }
+    }
+
     /// Fails if `root` was replaced, or its files no longer have their identities.
     fn verify(&self, root: &Arc<Root>) -> Result<(), BfsError> {
-        if !root.identity.is_current(root) {
+        if !root.identity.is_untouched() {
             self.check()?;
         }
         self.require_unchanged(root)
@@ -343,10 +355,10 @@ impl Inner {
         })
     }
 
-    /// Checks that `errno` came from the BFS. A missing name or attribute is the common case, and
+    /// Checks that `errno` came from the BFS. A missing name, attribute or file is the common case, and
     /// needs only the evidence that `root` is still mounted and has not been restored.
     fn confirm(&self, errno: i32, root: &Root) -> Result<(), BfsError> {
-        if matches!(errno, libc::ENOENT | libc::ENODATA)
+        if matches!(errno, libc::ENOENT | libc::ENODATA | libc::ESTALE)
             && self.passed_check.load(Ordering::SeqCst)
             && root.identity.is_current_at(root, &self.path)
         {
@@ -628,15 +640,16 @@ impl Bfs for PosixBfs {
     fn move_by_link(&self, from: &[u8], to: &[u8]) -> BfsFuture<()> {
         let to = to.to_vec();
         self.change_on_path(from, move |inner, from| {
-            let call = || inner.move_by_link(from, &to);
-            inner.track_rename(&Credentials::default(), [from, &to], libc::RENAME_NOREPLACE, call)
+            inner.move_by_link(from, &to)?;
+            inner.track_move(&Credentials::default(), &to);
+            Ok(())
         })
     }
 
     fn lookup(&self, caller: &Credentials, path: &[u8], no_follow: bool) -> BfsFuture<FoundFile> {
         let caller = caller.clone();
         self.run_on_path(path, move |inner, path| {
-            inner.verified(|| inner.lookup(&caller, path, no_follow))
+            inner.verified_at(path, || inner.lookup(&caller, path, no_follow))
         })
     }
 
@@ -651,7 +664,7 @@ impl Bfs for PosixBfs {
             let root = inner.root();
             let (found, names) = inner.lookup_with_xattrs(&caller, path, no_follow)?;
             // A directory has no dirty data, and its listing and each file in it are verified.
-            if found.attributes.mode & libc::S_IFMT == libc::S_IFDIR {
+            if found.attributes.mode & libc::S_IFMT == libc::S_IFDIR || is_handle(path) {
                 inner.require_unchanged(&root)?;
             } else {
                 inner.verify(&root)?;
@@ -678,7 +691,7 @@ impl Bfs for PosixBfs {
         self.run_on_path(path, move |inner, path| {
             let _change =
                 (flags & libc::O_CREAT != 0).then(|| inner.changes.begin()).transpose()?;
-            let opened = inner.verified(|| inner.open(&caller, path, flags, mode));
+            let opened = inner.verified_at(path, || inner.open(&caller, path, flags, mode));
             let found = inner.traffic.count_open(flags, opened)?;
             inner.publish(&found);
             Ok(found)
@@ -741,11 +754,13 @@ impl Bfs for PosixBfs {
         caller: &Credentials,
         from: Option<&[u8]>,
         path: &[u8],
+        file: &BfsHandle,
         inode: u64,
     ) -> BfsFuture<Option<u64>> {
+        let expected = Some(Victim { bfs_handle: file.clone(), inode });
         match from {
-            Some(from) => self.run_rename(caller, [from, path], 0, Some(inode)),
-            None => self.run_unlink(caller, path, Some(inode)),
+            Some(from) => self.run_rename(caller, [from, path], 0, expected),
+            None => self.run_unlink(caller, path, expected),
         }
     }
 
@@ -809,7 +824,13 @@ impl Bfs for PosixBfs {
         let name = name.to_owned();
         self.run(&self.names, move |inner| {
             inner.refresh_hidden_names();
-            inner.verified(|| inner.hidden_links(&name))
+            let root = inner.root();
+            let links = inner.hidden_links(&name)?;
+            // Data is dropped only for a hidden link that exists, and most files have none.
+            if links.is_some() {
+                inner.verify(&root)?;
+            }
+            Ok(links)
         })
     }
 

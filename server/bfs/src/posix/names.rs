@@ -16,6 +16,7 @@ use rustix::io::Errno;
 use super::anchored::visible_path;
 use super::credentials::as_caller;
 use super::hidden::move_local_names_out;
+use super::identity::tracking::Victim;
 use super::lustre::WITHOUT_LAYOUT;
 use super::resolve::{c_path, is_internal, is_refused};
 use super::root::Root;
@@ -62,12 +63,13 @@ impl PosixBfs {
         &self,
         caller: &Credentials,
         path: &[u8],
-        expected: Option<u64>,
+        expected: Option<Victim>,
     ) -> BfsFuture<Option<u64>> {
         let caller = caller.clone();
         self.change_on_path(path, move |inner, path| {
-            let remove = || inner.remove(&caller, path, 0, expected);
-            inner.traffic.unlink.count(inner.track_removal(&caller, path, remove))
+            let inode = expected.as_ref().map(|victim| victim.inode);
+            let remove = || inner.remove(&caller, path, 0, inode);
+            inner.traffic.unlink.count(inner.track_removal(&caller, path, expected, remove))
         })
     }
 
@@ -76,15 +78,24 @@ impl PosixBfs {
         caller: &Credentials,
         [from, to]: [&[u8]; 2],
         flags: u32,
-        expected: Option<u64>,
+        expected: Option<Victim>,
     ) -> BfsFuture<Option<u64>> {
         let caller = caller.clone();
         let to = to.to_vec();
         self.change_on_path(from, move |inner, from| {
             inner.refresh_names(&to);
-            inner.track_rename(&caller, [from, &to], flags, || {
-                inner.rename(&caller, from, &to, flags, expected)
-            })
+            let inode = expected.as_ref().map(|victim| victim.inode);
+            let rename = || inner.rename(&caller, from, &to, flags, inode);
+            let last_link_of = if flags == 0 && from != to {
+                inner.track_removal(&caller, &to, expected, rename)?
+            } else {
+                rename()?
+            };
+            inner.track_move(&caller, &to);
+            if flags & libc::RENAME_EXCHANGE != 0 {
+                inner.track_move(&caller, from);
+            }
+            Ok(last_link_of)
         })
     }
 }

@@ -237,8 +237,9 @@ impl Bfs for TreeBfs {
         rmdir(caller: &Credentials, path: &[u8]) -> BfsFuture<()>;
         unlink(caller: &Credentials, path: &[u8]) -> BfsFuture<Option<u64>>;
         rename(caller: &Credentials, from: &[u8], to: &[u8], flags: u32) -> BfsFuture<Option<u64>>;
-        remove_expected(caller: &Credentials, from: Option<&[u8]>, path: &[u8], inode: u64)
-            -> BfsFuture<Option<u64>>;
+        remove_expected(
+            caller: &Credentials, from: Option<&[u8]>, path: &[u8], file: &BfsHandle, inode: u64
+        ) -> BfsFuture<Option<u64>>;
         readdir(caller: &Credentials, path: &[u8], after: &[u8], limit: usize)
             -> BfsFuture<DirPage>;
         chmod(caller: &Credentials, path: &[u8], mode: u32) -> BfsFuture<()>;

@@ -8,7 +8,7 @@
 
 use std::rc::Rc;
 
-use bb_bfs::anchor::is_anchored;
+use bb_bfs::anchor::{is_anchored, is_handle};
 use bb_bfs::fencing::Waiter;
 use bb_bfs::process_id::ProcessId;
 use bb_bfs::{BfsError, FoundFile, set_id_bits};
@@ -268,7 +268,7 @@ impl WriteThrough {
 /// Whether the application may have passed `O_TRUNC`. A mount opens a file by its handle, and the
 /// kernel tells it of that flag only afterwards.
 fn may_truncate(op: &OpOpen) -> bool {
-    let is_by_handle = is_anchored(&op.path) && !op.path.contains(&b'/') && op.reopen.is_none();
+    let is_by_handle = is_handle(&op.path) && op.reopen.is_none();
     op.flags & libc::O_TRUNC != 0 || is_by_handle && op.flags & libc::O_ACCMODE != libc::O_RDONLY
 }
 

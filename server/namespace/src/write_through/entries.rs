@@ -1,7 +1,7 @@
 //! Describes files for stat and lookup. The BFS has a file's attributes, and the file's record has
 //! the changes that are still in the buffer.
 
-use bb_bfs::anchor::{anchored, is_anchored, is_name};
+use bb_bfs::anchor::{anchored, is_handle, is_name};
 use bb_bfs::{BfsError, FoundFile, XattrCall};
 use bb_files::blocks::blocks_with_buffer;
 use bb_files::context::hidden_name;
@@ -132,7 +132,7 @@ impl WriteThrough {
         let path = at.path;
         let (mut attributes, is_open) = self.described_attributes(request, found, Some(at)).await?;
         // Only a handle reaches a file whose one link is the hidden one.
-        if is_open && attributes.links == 1 && is_anchored(path) && !path.contains(&b'/') {
+        if is_open && attributes.links == 1 && is_handle(path) {
             let hidden = self.ctx.bfs.hidden_links(&hidden_name(fid_of(&found.bfs_handle)));
             if self.access.check_result(hidden.await).await? == Some(1) {
                 attributes.links = 0;

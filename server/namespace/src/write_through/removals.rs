@@ -75,10 +75,11 @@ impl WriteThrough {
         path: &[u8],
     ) -> Result<Removed, Failure> {
         let caller = &intent.request.credentials;
-        let unlink = async || match intent.links {
-            Some(file) => self.ctx.bfs.remove_expected(caller, None, path, file.inode).await,
+        let bfs = &self.ctx.bfs;
+        let unlink = async || match intent.source.as_ref().zip(intent.links) {
+            Some((file, count)) => bfs.remove_expected(caller, None, path, file, count.inode).await,
             // An intent of version 1 has no link count.
-            None => self.ctx.bfs.unlink(caller, path).await,
+            None => bfs.unlink(caller, path).await,
         };
         self.remove(op_id, intent, unlink).await
     }
@@ -144,8 +145,11 @@ impl WriteThrough {
     ) -> Result<Removed, Failure> {
         let bfs = &self.ctx.bfs;
         let caller = &intent.request.credentials;
-        let rename = async || match intent.links.filter(|_| flags == 0) {
-            Some(victim) => bfs.remove_expected(caller, Some(&op.from), &op.to, victim.inode).await,
+        let rename = async || match intent.victim.as_ref().zip(intent.links).filter(|_| flags == 0)
+        {
+            Some((file, count)) => {
+                bfs.remove_expected(caller, Some(&op.from), &op.to, file, count.inode).await
+            }
             None => bfs.rename(caller, &op.from, &op.to, flags).await,
         };
         self.remove(op_id, intent, rename).await

@@ -215,6 +215,7 @@ impl Bfs for Mounted {
         _: &Credentials,
         _: Option<&[u8]>,
         _: &[u8],
+        _: &BfsHandle,
         _: u64,
     ) -> BfsFuture<Option<u64>> {
         Self::unused()

@@ -801,6 +801,7 @@ impl Bfs for SimProcess {
         caller: &Credentials,
         from: Option<&[u8]>,
         path: &[u8],
+        _: &BfsHandle,
         inode: u64,
     ) -> BfsFuture<Option<u64>> {
         let caller = caller.clone();

@@ -119,15 +119,38 @@ impl Locator {
         if let Ok(Some(found)) = attempt(suggested, false) {
             return Ok(found);
         }
-        let hinted = hinted_path(root, inode, DEPTH_MAX);
-        if let Some(found) = attempt(hinted.clone(), false)? {
+        let hint = hints_of(root).get(inode);
+        let is_removed = || hints_of(root).is_removed(inode, bfs_handle.birth_ns);
+        // The files of a directory are used together, so only the first follows the whole chain.
+        let beside = hint
+            .as_ref()
+            .and_then(|hint| Some(join(&self.location(hint.parent)?.path, &hint.name)));
+        let knows_parent = beside.is_some();
+        let is_untried = |path: &Vec<u8>| known.as_ref().is_none_or(|known| known.path != *path);
+        if let Some(found) = attempt(beside.filter(is_untried), false)? {
+            return Ok(found);
+        }
+        if knows_parent && is_removed() {
+            return Err(UNREACHABLE);
+        }
+        let hinted = match &hint {
+            Some(hint) => hinted_path(root, hint.parent, DEPTH_MAX)
+                .map(|directory| join(&directory, &hint.name)),
+            None => (inode == root.inode).then(Vec::new),
+        };
+        let found = attempt(hinted.clone(), false)?;
+        if let Some((hint, path)) = hint.zip(hinted.as_ref())
+            && (found.is_some() || !knows_parent)
+        {
+            self.memory()
+                .insert(hint.parent, Location { path: split(path).0.to_vec(), moved: false });
+        }
+        if let Some(found) = found {
             return Ok(found);
         }
         let key = (inode, bfs_handle.birth_ns);
         let failed_at = self.memory().missing.get(&key).copied();
-        if failed_at.is_some_and(|at| now() < at + MISSING_TIMEOUT)
-            || hints_of(root).is_removed(inode, bfs_handle.birth_ns)
-        {
+        if failed_at.is_some_and(|at| now() < at + MISSING_TIMEOUT) || is_removed() {
             return Err(UNREACHABLE);
         }
         let private = PRIVATE_DIRECTORY.as_bytes();

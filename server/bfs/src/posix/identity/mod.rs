@@ -18,7 +18,7 @@ pub(super) mod record;
 pub(super) mod search;
 #[cfg(test)]
 mod tests;
-mod tracking;
+pub(super) mod tracking;
 pub(super) mod verify;
 
 use std::time::Duration;

@@ -1,5 +1,6 @@
 //! Connects calls by path with file identity: hands out handles, and follows renames and removals.
 
+use std::cell::Cell;
 use std::ffi::{CStr, CString};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
@@ -10,6 +11,12 @@ use super::method::{Scheme, Tagging};
 use crate::posix::root::{Root, private_name};
 use crate::posix::{Inner, sys};
 use crate::{BfsError, FoundFile, PRIVATE_DIRECTORY, anchor};
+
+/// The file that a removal takes a name from.
+pub(in crate::posix) struct Victim {
+    pub bfs_handle: BfsHandle,
+    pub inode: u64,
+}
 
 /// Returns the scheme if files are reached through the locator.
 fn located_scheme(root: &Root) -> Option<Scheme> {
@@ -61,72 +68,69 @@ impl Inner {
         }
     }
 
-    /// Runs `call`, which removes the name `path` or renames another file over it.
-    pub(in crate::posix) fn track_removal<T>(
+    /// Runs `call`, which removes the name `path` or renames another file over it, and returns the
+    /// inode number of a file that has lost its last name. The `expected` file saves a lookup.
+    pub(in crate::posix) fn track_removal(
         &self,
         caller: &Credentials,
         path: &[u8],
-        call: impl FnOnce() -> Result<T, BfsError>,
-    ) -> Result<T, BfsError> {
-        self.track(|_| self.lookup(caller, path, true), call)
-    }
-
-    /// Runs `call`, which removes `name` from the private directory.
-    pub(in crate::posix) fn track_hidden_removal<T>(
-        &self,
-        name: &str,
-        call: impl FnOnce() -> Result<T, BfsError>,
-    ) -> Result<T, BfsError> {
-        let find = |root: &Root| {
-            let (private, name) = (root.private.as_fd(), private_name(name)?);
-            let attributes = sys::status(private, &name)?.attributes;
-            let bfs_handle = self.bfs_handle_at(private, &name, None)?;
-            Ok(FoundFile { attributes, bfs_handle, created: false, birth_ns: None, path: None })
+        expected: Option<Victim>,
+        call: impl FnOnce() -> Result<Option<u64>, BfsError>,
+    ) -> Result<Option<u64>, BfsError> {
+        let find = |_: &Root| {
+            expected.or_else(|| {
+                let found = self.lookup(caller, path, true).ok()?;
+                Some(Victim { bfs_handle: found.bfs_handle, inode: found.attributes.inode })
+            })
         };
         self.track(find, call)
     }
 
-    fn track<T>(
+    /// Runs `call`, which removes `name` from the private directory.
+    pub(in crate::posix) fn track_hidden_removal(
         &self,
-        find_victim: impl FnOnce(&Root) -> Result<FoundFile, BfsError>,
-        call: impl FnOnce() -> Result<T, BfsError>,
-    ) -> Result<T, BfsError> {
+        name: &str,
+        call: impl FnOnce() -> Result<(), BfsError>,
+    ) -> Result<(), BfsError> {
+        let last_link_of = Cell::new(None);
+        let find = |root: &Root| {
+            let name = private_name(name).ok()?;
+            let attributes = sys::status(root.private.as_fd(), &name).ok()?.attributes;
+            let bfs_handle = self.bfs_handle_at(root.private.as_fd(), &name, None).ok()?;
+            last_link_of.set((attributes.links <= 1).then_some(attributes.inode));
+            Some(Victim { bfs_handle, inode: attributes.inode })
+        };
+        self.track(find, || call().map(|()| last_link_of.get())).map(drop)
+    }
+
+    fn track(
+        &self,
+        find_victim: impl FnOnce(&Root) -> Option<Victim>,
+        call: impl FnOnce() -> Result<Option<u64>, BfsError>,
+    ) -> Result<Option<u64>, BfsError> {
         let root = self.root();
         let is_located = located_scheme(&root).is_some();
         if !is_located && !root.identity.mount.may_silly_rename() {
             return call();
         }
-        let Ok(victim) = find_victim(&root) else { return call() };
+        let Some(victim) = find_victim(&root) else { return call() };
         // With a descriptor open, the file would stay in its directory under a temporary name.
         root.files().evict(&victim.bfs_handle);
-        let result = call()?;
-        if is_located && victim.attributes.links <= 1 {
-            let birth_ns = victim.bfs_handle.birth_ns;
-            root.identity.locator.note_removal(&root, victim.attributes.inode, birth_ns);
+        let last_link_of = call()?;
+        if is_located && last_link_of == Some(victim.inode) {
+            root.identity.locator.note_removal(&root, victim.inode, victim.bfs_handle.birth_ns);
         }
-        Ok(result)
+        Ok(last_link_of)
     }
 
-    /// Runs `call`, which renames `from` to `to` with the `flags` of renameat2(2).
-    pub(in crate::posix) fn track_rename<T>(
-        &self,
-        caller: &Credentials,
-        [from, to]: [&[u8]; 2],
-        flags: u32,
-        call: impl FnOnce() -> Result<T, BfsError>,
-    ) -> Result<T, BfsError> {
-        let may_replace = flags == 0 && from != to;
-        let result = if may_replace { self.track_removal(caller, to, call) } else { call() }?;
+    /// Updates the hint of the file that a rename has put at `path`.
+    pub(in crate::posix) fn track_move(&self, caller: &Credentials, path: &[u8]) {
         let root = self.root();
-        if located_scheme(&root).is_some() {
-            let exchanged = (flags & libc::RENAME_EXCHANGE != 0).then_some(from);
-            for path in std::iter::once(to).chain(exchanged) {
-                if let Ok(found) = self.lookup(caller, path, true) {
-                    root.identity.locator.update(&root, found.attributes.inode);
-                }
-            }
+        if located_scheme(&root).is_some()
+            && let Ok(found) = self.lookup(caller, path, true)
+        {
+            root.identity.locator.update(&root, found.attributes.inode);
         }
-        Ok(result)
     }
 
     /// See `Bfs::location_of`.

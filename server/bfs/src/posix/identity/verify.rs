@@ -1,9 +1,9 @@
 //! Compares the mounted file system with its identity file.
 
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use rustix::fs::CWD;
 use rustix::process::{Resource, getrlimit};
@@ -66,6 +66,13 @@ const fn version(status: &FileStatus) -> Version {
     (status.attributes.inode, status.attributes.ctime_ns, status.attributes.links)
 }
 
+/// The identity file that gave a verdict.
+struct Examined {
+    /// Opened with `O_PATH`, which a file system's servers do not see.
+    fd: OwnedFd,
+    version: Version,
+}
+
 /// What is known about the files beneath one root. A new verdict needs a new root.
 #[derive(Default)]
 pub(in crate::posix) struct RootIdentity {
@@ -73,22 +80,21 @@ pub(in crate::posix) struct RootIdentity {
     pub mount: Mount,
     pub properties: BfsProperties,
     pub locator: Locator,
-    /// The version of the identity file that last gave this verdict.
-    version: Mutex<Option<Version>>,
+    examined: Mutex<Option<Arc<Examined>>>,
 }
 
 impl RootIdentity {
     /// Examines the file system of `root`.
     pub fn of(root: &Root) -> Result<Self, BfsError> {
         let mount = Mount::of(root.fd.as_fd())?;
-        let (verdict, version) = compare(root, &mount)?;
+        let (verdict, examined) = compare(root, &mount)?;
         let measured = match verdict {
             Verdict::Valid(record) | Verdict::Changed(record) => record.measured,
             Verdict::Lost | Verdict::Absent => UNMEASURED,
         };
-        let (properties, version) =
-            (properties(root.fd.as_fd(), measured, &mount), Mutex::new(version));
-        Ok(Self { verdict, mount, properties, locator: Locator::default(), version })
+        let properties = properties(root.fd.as_fd(), measured, &mount);
+        let examined = Mutex::new(examined);
+        Ok(Self { verdict, mount, properties, locator: Locator::default(), examined })
     }
 
     /// True if a failover of a metadata server can change the identity of a new file. Lustre then
@@ -99,8 +105,16 @@ impl RootIdentity {
             && record.scheme.newest_method() != record.scheme.method.without_birth()
     }
 
-    /// True if the identity file is still the one that was examined. This costs one call, so it
-    /// can follow every lookup.
+    /// True if the examined identity file is unchanged and has not lost its name. This costs the file
+    /// system one request, so it can follow every lookup.
+    pub fn is_untouched(&self) -> bool {
+        self.examined().is_some_and(|examined| {
+            let status = sys::status(examined.fd.as_fd(), c"");
+            status.is_ok_and(|status| version(&status) == examined.version)
+        })
+    }
+
+    /// Like [`Self::is_untouched`], but looks the name up.
     pub fn is_current(&self, root: &Root) -> bool {
         let status =
             private_name(record::NAME).and_then(|name| sys::status(root.private.as_fd(), &name));
@@ -115,15 +129,19 @@ impl RootIdentity {
         status.is_ok_and(|status| status.dev == root.dev && self.was_examined(&status))
     }
 
+    fn examined(&self) -> Option<Arc<Examined>> {
+        self.examined.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
     fn was_examined(&self, status: &FileStatus) -> bool {
-        *self.version.lock().unwrap_or_else(PoisonError::into_inner) == Some(version(status))
+        self.examined().is_some_and(|examined| examined.version == version(status))
     }
 
     /// Repeats the comparison, and returns true if the verdict is the same.
     pub fn still_holds(&self, root: &Root) -> Result<bool, BfsError> {
-        let (verdict, version) = compare(root, &self.mount)?;
+        let (verdict, examined) = compare(root, &self.mount)?;
         if verdict == self.verdict {
-            *self.version.lock().unwrap_or_else(PoisonError::into_inner) = version;
+            *self.examined.lock().unwrap_or_else(PoisonError::into_inner) = examined;
         }
         Ok(verdict == self.verdict)
     }
@@ -148,7 +166,7 @@ pub(in crate::posix) fn properties(
 }
 
 /// An I/O error is returned as such, and never becomes a verdict.
-fn compare(root: &Root, mount: &Mount) -> Result<(Verdict, Option<Version>), BfsError> {
+fn compare(root: &Root, mount: &Mount) -> Result<(Verdict, Option<Arc<Examined>>), BfsError> {
     // Look for this file first. Another node may be creating both, and creates this one last.
     let required = private_name(record::REQUIRED_NAME)?;
     let is_required = match sys::cached_status(root.private.as_fd(), &required) {
@@ -160,17 +178,20 @@ fn compare(root: &Root, mount: &Mount) -> Result<(Verdict, Option<Version>), Bfs
         Err(BfsError::Errno(libc::ENOENT)) => return Ok((Verdict::Absent, None)),
         opened => opened?,
     };
-    let version = Some(version(&sys::status(fd.as_fd(), c"")?));
+    let version = version(&sys::status(fd.as_fd(), c"")?);
+    // If the file has been replaced since, this one has another version, and never counts as untouched.
+    let held = root.open_private(record::NAME, libc::O_PATH)?;
+    let examined = Some(Arc::new(Examined { fd: held, version }));
     let mut bytes = [0; 4096];
     let len = sys::read_all(fd.as_fd(), 0, &mut bytes)?;
     let record = match Record::decode(&bytes[..len]) {
         Ok(record) => record,
-        Err(RecordError::Corrupt) => return Ok((Verdict::Lost, version)),
+        Err(RecordError::Corrupt) => return Ok((Verdict::Lost, examined)),
         Err(newer) => return Err(BfsError::Unavailable(newer.to_string())),
     };
     let is_valid = is_same_file(record.scheme, mount, fd.as_fd(), record.file)?
         && is_same_file(record.scheme, mount, root.private.as_fd(), record.directory)?;
-    Ok((if is_valid { Verdict::Valid(record) } else { Verdict::Changed(record) }, version))
+    Ok((if is_valid { Verdict::Valid(record) } else { Verdict::Changed(record) }, examined))
 }
 
 /// True if the open file `fd` has the recorded identity.
