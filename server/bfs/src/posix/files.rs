@@ -287,8 +287,8 @@ impl Inner {
         directory: &[u8],
         files: &[(Vec<u8>, BfsHandle)],
     ) -> Result<Vec<bool>, BfsError> {
-        // The directory was renamed or removed. The caller must locate each file individually.
         let root = self.root();
+        // The directory was renamed or removed. The caller must locate each file individually.
         let Ok(parent) = self.open_directory(&root, directory) else {
             return Ok(vec![false; files.len()]);
         };

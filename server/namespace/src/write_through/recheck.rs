@@ -4,7 +4,7 @@
 //! drops the record in between, only the size from the BFS is left, which lacks the unsynced data.
 
 use bb_bfs::FoundFile;
-use bb_bfs::anchor::is_anchored;
+use bb_bfs::anchor::is_handle;
 use bb_proto::meta::Namespace as Request;
 use bb_proto::{Code, Failure};
 
@@ -29,7 +29,7 @@ impl WriteThrough {
         FoundAt { path, no_follow }: FoundAt<'_>,
         found: &FoundFile,
     ) -> Result<(), Failure> {
-        if is_anchored(path) && !path.contains(&b'/') {
+        if is_handle(path) {
             return Err(Failure::new(Code::StaleFile, "the file was deleted or cannot be reached"));
         }
         let now = self.ctx.bfs.lookup(&request.credentials, path, no_follow).await;

@@ -119,33 +119,20 @@ impl Locator {
         if let Ok(Some(found)) = attempt(suggested, false) {
             return Ok(found);
         }
-        let hint = hints_of(root).get(inode);
         let is_removed = || hints_of(root).is_removed(inode, bfs_handle.birth_ns);
-        // The files of a directory are used together, so only the first follows the whole chain.
-        let beside = hint
-            .as_ref()
-            .and_then(|hint| Some(join(&self.location(hint.parent)?.path, &hint.name)));
-        let knows_parent = beside.is_some();
-        let is_untried = |path: &Vec<u8>| known.as_ref().is_none_or(|known| known.path != *path);
-        if let Some(found) = attempt(beside.filter(is_untried), false)? {
-            return Ok(found);
-        }
-        if knows_parent && is_removed() {
-            return Err(UNREACHABLE);
-        }
-        let hinted = match &hint {
-            Some(hint) => hinted_path(root, hint.parent, DEPTH_MAX)
-                .map(|directory| join(&directory, &hint.name)),
-            None => (inode == root.inode).then(Vec::new),
-        };
-        let found = attempt(hinted.clone(), false)?;
-        if let Some((hint, path)) = hint.zip(hinted.as_ref())
-            && (found.is_some() || !knows_parent)
+        if let Some(hint) = hints_of(root).get(inode)
+            && let Some(directory) = self.directory_path(root, hint.parent)
         {
-            self.memory()
-                .insert(hint.parent, Location { path: split(path).0.to_vec(), moved: false });
+            if let Some(found) = attempt(Some(join(&directory, &hint.name)), false)? {
+                return Ok(found);
+            }
+            if is_removed() {
+                return Err(UNREACHABLE);
+            }
         }
-        if let Some(found) = found {
+        // The directory may have been renamed since this node saw it.
+        let hinted = hinted_path(root, inode, DEPTH_MAX);
+        if let Some(found) = attempt(hinted.clone(), false)? {
             return Ok(found);
         }
         let key = (inode, bfs_handle.birth_ns);
@@ -169,6 +156,16 @@ impl Locator {
         attempt(path, true)?.ok_or_else(|| {
             self.memory().missing.insert(key, now());
             UNREACHABLE
+        })
+    }
+
+    /// The last known path of a directory. Its files are used together, so only the first follows
+    /// the hints up to the root.
+    fn directory_path(&self, root: &Root, inode: u64) -> Option<Vec<u8>> {
+        self.known_path(inode).or_else(|| {
+            let path = hinted_path(root, inode, DEPTH_MAX)?;
+            self.memory().insert(inode, Location { path: path.clone(), moved: false });
+            Some(path)
         })
     }
 

@@ -1,6 +1,5 @@
 //! Connects calls by path with file identity: hands out handles, and follows renames and removals.
 
-use std::cell::Cell;
 use std::ffi::{CStr, CString};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
@@ -77,43 +76,16 @@ impl Inner {
         expected: Option<Victim>,
         call: impl FnOnce() -> Result<Option<u64>, BfsError>,
     ) -> Result<Option<u64>, BfsError> {
-        let find = |_: &Root| {
-            expected.or_else(|| {
-                let found = self.lookup(caller, path, true).ok()?;
-                Some(Victim { bfs_handle: found.bfs_handle, inode: found.attributes.inode })
-            })
-        };
-        self.track(find, call)
-    }
-
-    /// Runs `call`, which removes `name` from the private directory.
-    pub(in crate::posix) fn track_hidden_removal(
-        &self,
-        name: &str,
-        call: impl FnOnce() -> Result<(), BfsError>,
-    ) -> Result<(), BfsError> {
-        let last_link_of = Cell::new(None);
-        let find = |root: &Root| {
-            let name = private_name(name).ok()?;
-            let attributes = sys::status(root.private.as_fd(), &name).ok()?.attributes;
-            let bfs_handle = self.bfs_handle_at(root.private.as_fd(), &name, None).ok()?;
-            last_link_of.set((attributes.links <= 1).then_some(attributes.inode));
-            Some(Victim { bfs_handle, inode: attributes.inode })
-        };
-        self.track(find, || call().map(|()| last_link_of.get())).map(drop)
-    }
-
-    fn track(
-        &self,
-        find_victim: impl FnOnce(&Root) -> Option<Victim>,
-        call: impl FnOnce() -> Result<Option<u64>, BfsError>,
-    ) -> Result<Option<u64>, BfsError> {
         let root = self.root();
         let is_located = located_scheme(&root).is_some();
         if !is_located && !root.identity.mount.may_silly_rename() {
             return call();
         }
-        let Some(victim) = find_victim(&root) else { return call() };
+        let look_up = || {
+            let found = self.lookup(caller, path, true).ok()?;
+            Some(Victim { bfs_handle: found.bfs_handle, inode: found.attributes.inode })
+        };
+        let Some(victim) = expected.or_else(look_up) else { return call() };
         // With a descriptor open, the file would stay in its directory under a temporary name.
         root.files().evict(&victim.bfs_handle);
         let last_link_of = call()?;
@@ -121,6 +93,28 @@ impl Inner {
             root.identity.locator.note_removal(&root, victim.inode, victim.bfs_handle.birth_ns);
         }
         Ok(last_link_of)
+    }
+
+    /// Runs `call`, which closes the file that has `name` in the private directory, and removes it.
+    pub(in crate::posix) fn track_hidden_removal(
+        &self,
+        name: &str,
+        call: impl FnOnce() -> Result<(), BfsError>,
+    ) -> Result<(), BfsError> {
+        let root = self.root();
+        if located_scheme(&root).is_none() {
+            return call();
+        }
+        let name = private_name(name)?;
+        let status = sys::status(root.private.as_fd(), &name);
+        let bfs_handle = self.bfs_handle_at(root.private.as_fd(), &name, None);
+        call()?;
+        if let (Ok(status), Ok(bfs_handle)) = (status, bfs_handle)
+            && status.attributes.links <= 1
+        {
+            root.identity.locator.note_removal(&root, status.attributes.inode, bfs_handle.birth_ns);
+        }
+        Ok(())
     }
 
     /// Updates the hint of the file that a rename has put at `path`.
