@@ -20,7 +20,7 @@ use bb_proto::meta::{
 };
 use bb_proto::{
     Capability, Code, Commit, Failure, Fid, Kind, PartitionId, RegionIndex, Rights, SessionId,
-    Tick, TruncateEpoch,
+    Tick, TruncateEpoch, partition_of_session,
 };
 use bb_runtime::boxed;
 use bb_transport::{Incoming, Peer, Response, Role};
@@ -371,7 +371,20 @@ impl FileService {
                 "the file handle does not belong to this cluster's backing file system",
             ));
         }
+        if self.is_from_former_primary(request) {
+            return Err(Failure::new(Code::Cancelled, "the session has another primary by now"));
+        }
         Ok(fid)
+    }
+
+    /// True for an open that a paused server has delayed beyond its failover. The client has repeated
+    /// it and may have closed the file, so no close would end it or its claim.
+    fn is_from_former_primary(&self, request: &FileOpen) -> bool {
+        let map = self.ctx.shared.map();
+        let partition = partition_of_session(SessionId(request.session), map.partition_count());
+        request.sender != 0
+            && map.epoch >= request.sender_epoch
+            && map.partition(partition).is_some_and(|entry| entry.primary != request.sender)
     }
 
     /// Creates the record of a file that is being opened, or brings it up to date. The caller holds

@@ -6,7 +6,9 @@ use bb_files::context::to_failure;
 use bb_proto::meta::{
     Attributes, BfsHandle, FileHandle, FileSize, FileState, FileTruncate, Namespace as Request,
 };
-use bb_proto::{Capability, Code, Commit, Failure, Fid, Kind, Rights, SessionId};
+use bb_proto::{
+    Capability, Code, Commit, Failure, Fid, Kind, Rights, SessionId, partition_of_session,
+};
 
 /// Issues handles and rights, and reaches the records of files.
 pub(crate) struct FileAccess {
@@ -22,6 +24,15 @@ impl FileAccess {
     /// system is still the BFS. See invariant 11 (BFS identity).
     pub(super) async fn check_result<T>(&self, result: Result<T, BfsError>) -> Result<T, Failure> {
         confirmed(&*self.ctx.bfs, result).await.map_err(|error| to_failure(&error))
+    }
+
+    /// The value of [`bb_proto::meta::FileOpen::sender`]. Any node opens files for reading to answer
+    /// the query of a lease, and closes them itself.
+    pub(super) fn open_sender(&self, request: &Request, rights: Rights) -> u32 {
+        let (node, map) = (self.ctx.shared.node.0, self.ctx.shared.map());
+        let partition = partition_of_session(SessionId(request.session), map.partition_count());
+        let is_primary = map.partition(partition).is_some_and(|entry| entry.primary == node);
+        if is_primary || rights.allows(Rights::WRITE) { node } else { 0 }
     }
 
     /// Truncates under the request's operation id, so that a delayed duplicate is recognized.

@@ -110,6 +110,15 @@ pub(super) fn is_retryable(failure: &Failure) -> bool {
     matches!(failure.kind(), Code::Busy | Code::BfsUnavailable | Code::Fenced | Code::NoSession)
 }
 
+/// Converts the failure of an open at its file's partition. That partition cancels the open if this
+/// node has lost the session, and a client that still waits must then ask the new primary.
+pub(super) fn retry_if_late(failure: Failure) -> Failure {
+    match failure.kind() {
+        Code::Cancelled => Failure::new(Code::Fenced, failure.detail),
+        _ => failure,
+    }
+}
+
 /// The reply to store for retries, or `None` if the result is not final.
 pub(super) fn final_reply(result: &Result<NamespaceReply, Failure>) -> Option<StoredReply> {
     match result {

@@ -172,6 +172,12 @@ pub struct FileOpen {
     /// The file has a setuid or setgid bit that a write clears.
     #[prost(bool, tag = "22")]
     pub is_set_id: bool,
+    /// The node that sends this as the primary of the session's partition, or 0.
+    #[prost(uint32, tag = "23")]
+    pub sender: u32,
+    /// The epoch of that node's map.
+    #[prost(uint64, tag = "24")]
+    pub sender_epoch: u64,
 }
 
 /// Requests the state of a file after checking it for an out-of-band change. Sent by the session's

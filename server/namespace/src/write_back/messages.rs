@@ -110,6 +110,11 @@ pub struct Opening {
     /// See [`bb_proto::meta::FileOpen::is_ahead`].
     #[prost(bool, tag = "10")]
     pub is_ahead: bool,
+    /// See [`bb_proto::meta::FileOpen::sender`]. It is 0 in a transaction, which takes effect once.
+    #[prost(uint32, tag = "11")]
+    pub sender: u32,
+    #[prost(uint64, tag = "12")]
+    pub sender_epoch: u64,
 }
 
 /// A call of the [`super::TreeBfs`] that the inode's host runs.

@@ -14,7 +14,7 @@ use super::operations::{InTree, with_detail};
 use super::permissions::Rules;
 use super::transaction::{Committed, Planned};
 use crate::access::{holds_writers, needs_directory_handle, open_id};
-use crate::duplicates::is_retryable;
+use crate::duplicates::{is_retryable, retry_if_late};
 
 /// How often an open may find that its file has just been removed.
 const OPEN_ATTEMPTS: u32 = 8;
@@ -91,6 +91,8 @@ impl InTree<'_> {
             data: deferred.and_then(|(op, _)| op.data.clone()),
             closes: deferred.is_some_and(|(op, _)| op.closes),
             is_ahead: request.opens_ahead,
+            sender: 0,
+            sender_epoch: 0,
         }
     }
 
@@ -299,9 +301,14 @@ impl InTree<'_> {
         let granted = self.access.with_auto_prestage(granted, &op.path, &found.bfs_handle).await;
         let rights = granted.after_exchange();
         let opening = self.opening(number, rights, deferred.filter(|_| existing.is_none()));
-        let reply = view
-            .call(view.home(number), Call::Open(Box::new(Opening { path_rule, ..opening })))
-            .await?;
+        let opening = Opening {
+            path_rule,
+            sender: self.access.open_sender(self.request, rights),
+            sender_epoch: self.access.ctx.shared.map().epoch,
+            ..opening
+        };
+        let reply = view.call(view.home(number), Call::Open(Box::new(opening))).await;
+        let reply = reply.map_err(retry_if_late)?;
         let opened =
             reply.opened.ok_or_else(|| Failure::new(Code::Invalid, "the reply has no open"))?;
         Ok((opened, Some(granted).filter(|granted| *granted != rights)))

@@ -27,7 +27,7 @@ use super::WriteThrough;
 use super::exactly_once::is_ambiguous;
 use super::recheck::FoundAt;
 use crate::access::{is_regular, open_id};
-use crate::duplicates::check_tenure;
+use crate::duplicates::{check_tenure, retry_if_late};
 
 /// How far a client's tick may be ahead of this server's, which may receive each tick later.
 const TICKS_AHEAD_MAX: u64 = 5;
@@ -249,8 +249,11 @@ impl WriteThrough {
             awaits_removal: !found.created
                 && (request.opens_ahead
                     || matches!(request.op, Some(NamespaceOp::Open(OpOpen { reopen: None, .. })))),
+            sender: self.access.open_sender(request, rights),
+            sender_epoch: self.ctx.shared.map().epoch,
         };
-        let file = self.ctx.call_file(Kind::FileOpen, fid, &message).await?;
+        let file =
+            self.ctx.call_file(Kind::FileOpen, fid, &message).await.map_err(retry_if_late)?;
         // From here on the open keeps the file out of the caches. A new file's name is still held.
         if rights.allows(Rights::WRITE) && !found.created {
             self.ctx.recall_file(&found.bfs_handle).await?;

@@ -89,6 +89,8 @@ impl Hosted {
             is_ahead: opening.is_ahead,
             uid: Some(opening.uid),
             path_rule: opening.path_rule,
+            sender: opening.sender,
+            sender_epoch: opening.sender_epoch,
             // The inode would have been lost with any earlier record.
             created_after: shared.map().partition(self.partition.id()).map_or(0, |it| it.born),
             ..FileOpen::default()

@@ -319,6 +319,43 @@ fn invariant_10_open_stuck_on_a_hung_mount_truncates_nothing_later() {
 }
 
 #[test]
+fn invariant_28_open_in_a_paused_server_leaves_no_claim_behind() {
+    with_faulty(Role::Voter, 2, false, async |cluster| {
+        let (world, host) = (&cluster.world, cluster.faulty.number());
+        let mut writers = Vec::new();
+        for _ in 0..16 {
+            let (writer, path) = (client(world).await, cluster.new_path());
+            writer.client.set_coherent(true);
+            write(&writer.client, &path, b"old").await.expect("written");
+            writers.push((writer, path));
+        }
+        world.bfs.hang_mount(host, true);
+        let rewrites = writers.iter().map(async |(writer, path)| {
+            let file = writer.client.open(path, libc::O_RDWR, 0).await.expect("opens");
+            file.pwrite(b"new", 0).await.expect("written");
+            file.close().await.expect("closes");
+        });
+        // The server is paused while it waits for the backing file system.
+        let pause = async {
+            world.rt.sleep(Duration::from_millis(100)).await;
+            cluster.faulty.freeze();
+            world.bfs.hang_mount(host, false);
+        };
+        join(join_all(rewrites), pause).await;
+        cluster.faulty.thaw();
+        world.rt.sleep(secs(1)).await;
+        let reader = client(world).await;
+        reader.client.set_coherent(true);
+        for (_, path) in &writers {
+            let file = reader.client.open(path, libc::O_RDONLY, 0).await.expect("opens");
+            let mut data = [0; 3];
+            file.pread(&mut data, 0).await.expect("no writer is in the way");
+            assert_eq!(&data, b"new");
+        }
+    });
+}
+
+#[test]
 fn write_rate_recovers_from_a_slow_log() {
     for (role, data, deterministic) in
         [(Role::Leader, 2, false), (Role::None, 2, true), (Role::Voter, 3, false)]
