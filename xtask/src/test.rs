@@ -191,7 +191,9 @@ fn mutants() -> Outcome {
     test.args(["test", "--locked", "--lib", "--features=mutants"]);
     test.args(packages.split(' ').map(|name| format!("--package=bb-{name}")));
     test.args(["--test=blockstore", "--test=it"]);
-    start(test.args(["--", "mutant", "injected", "invariant_"]))?;
+    // The step long-tests has this one. Its 39 clusters, after all others, exhaust one process's memory.
+    let skipped = "--skip=invariant_32_rotations_with_many_seeds";
+    start(test.args(["--", "mutant", "injected", "invariant_", skipped]))?;
     // Cargo has built the simulator for the tests of its package, with the mutants.
     let sim = target_directory()?.join("debug/sim");
     start(command(&sim.to_string_lossy()).arg("--mutants"))
