@@ -285,7 +285,7 @@ pub trait Bfs {
     ///
     /// Call it before each batch of work, and immediately after a result that needs confirming. A
     /// check that starts while another file system is at the path fails, even if the right one is
-    /// back when it ends. Calls that wait for a thread may share a check that starts after them.
+    /// back when it ends.
     fn check(&self) -> BfsFuture<()>;
 
     /// True if the implementation itself confirms, after every call that fails with an errno, that

@@ -21,6 +21,7 @@ use bb_proto::meta::{Attributes, BfsHandle, BfsStamp, Residency as Kind};
 use bb_proto::{Code, Failure, Fid, RegionIndex, ServiceClass};
 use futures_util::future::{Either, OptionFuture, join, join3, select};
 
+use self::external_change::is_unchanged;
 use self::region_calls::RegionCaller;
 use self::small_sync::{SmallIntent, SmallOutcome};
 use super::blocked::BlockedFiles;
@@ -466,19 +467,22 @@ impl FileRunner {
             .retry_while_busy(job, async || {
                 let _lock = self.files.records.lock(job.fid).await;
                 // This stat precedes the check. A change in between then shows as a newer ctime.
+                let found = self.stat(&job.quiescent_record()?).await?;
                 let before = job.quiescent_record()?;
-                let found = self.stat(&before).await?;
                 // Nothing can be loaded, and the former contents must stay recoverable.
                 if before.rare().emptied && found.size == 0 {
                     return Ok((before, found));
                 }
                 let ctime_ns = found.ctime_ns;
-                self.resolve_external_change(job).await?;
+                let is_same = is_unchanged(&before, &found);
+                if !is_same {
+                    self.resolve_external_change(job).await?;
+                }
                 let record = job.record()?;
                 if record.clean_ctime_ns != ctime_ns {
                     job.change_file(FileChange::SetCleanCtime { ctime_ns }).await?;
                 }
-                let found = self.stat(&record).await?;
+                let found = if is_same { found } else { self.stat(&record).await? };
                 Ok((record, found))
             })
             .await?;

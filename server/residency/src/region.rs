@@ -114,7 +114,10 @@ impl RegionRunner {
             self.marks.mark(&self.ctx.rt, job, partition).await;
             return Ok(RegionOperationReply::default());
         }
-        self.check_bfs(job, partition).await?;
+        // A prestage discards nothing, and checks before each read.
+        if job.request.residency != Kind::Prestage {
+            self.check_bfs(job, partition).await?;
+        }
         match job.request.residency {
             Kind::Sync => self.sync(job, partition).await,
             Kind::Prestage => self.prestage(job, partition).await,

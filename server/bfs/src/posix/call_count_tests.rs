@@ -1,7 +1,6 @@
 //! Bounds the system calls that the common operations make on the file system.
 
 use std::process::Command;
-use std::sync::{Arc, Barrier};
 
 use super::tests::{O_NEW, Scratch, errno, real, user};
 use super::{Limits, Method, PosixBfs};
@@ -14,7 +13,7 @@ const METHODS: [Method; 3] = [Method::KernelHandle, Method::InodeAndBirth, Metho
 /// its hint.
 const BOUNDS: [(&str, [usize; 3]); 11] = [
     ("missing", [3, 4, 5]),
-    ("create", [7, 15, 18]),
+    ("create", [7, 15, 17]),
     ("lookup", [6, 8, 10]),
     ("stat", [3, 3, 4]),
     ("open", [5, 10, 12]),
@@ -22,12 +21,9 @@ const BOUNDS: [(&str, [usize; 3]); 11] = [
     ("unlink", [3, 6, 7]),
     ("next", [2, 3, 4]),
     ("removed", [2, 4, 4]),
-    ("name", [3, 6, 9]),
-    ("checks", [64, 8, 8]),
+    ("name", [3, 6, 6]),
+    ("check", [2, 2, 2]),
 ];
-
-/// The number of checks that wait for a thread together.
-const QUEUED_CHECKS: usize = 16;
 
 /// Starts a section of the trace.
 fn mark(method: Method, operation: &str) {
@@ -67,7 +63,7 @@ fn traced_operations() {
             bfs.remove_expected(&caller, None, &name, bfs_handle, inode).await.unwrap();
             mark(method, "end");
             calls_of_another_node(&scratch, &bfs, method).await;
-            queued_checks(&scratch, method).await;
+            repeated_check(&scratch, &bfs, method).await;
         });
     }
 }
@@ -95,23 +91,17 @@ async fn calls_of_another_node(scratch: &Scratch, first: &PosixBfs, method: Meth
     mark(method, "end");
 }
 
-async fn queued_checks(scratch: &Scratch, method: Method) {
-    let limits = Limits { data_threads: 1, ..Limits::default() };
-    let bfs = PosixBfs::open(&scratch.bfs_path(), limits).unwrap();
-    bfs.check().await.unwrap();
-    mark(method, "checks");
-    let gate = Arc::new(Barrier::new(2));
-    let thread_gate = gate.clone();
-    let occupied = bfs.data.run(move || thread_gate.wait());
-    let checks: Vec<_> = (0..QUEUED_CHECKS).map(|_| bfs.check()).collect();
-    gate.wait();
-    occupied.await.unwrap();
-    for check in checks {
-        check.await.unwrap();
+/// Checks are full ones until the marker is older than the file system's timestamps can resolve.
+async fn repeated_check(scratch: &Scratch, bfs: &PosixBfs, method: Method) {
+    while !bfs.inner.root().last_check.still_holds() {
+        bfs.check().await.unwrap();
     }
+    mark(method, "check");
+    bfs.check().await.unwrap();
     mark(method, "end");
-    std::fs::write(scratch.bfs_path().join(".burstbay/marker"), b"damaged").unwrap();
-    assert!(bfs.check().await.is_err(), "a check serves no later request");
+    let marker = scratch.bfs_path().join(".burstbay/marker");
+    std::fs::write(marker, super::marker::encode([99; 16])).unwrap();
+    assert!(bfs.check().await.is_err(), "a marker that was rewritten in place goes unnoticed");
 }
 
 #[test]

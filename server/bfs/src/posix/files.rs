@@ -10,7 +10,7 @@ use bb_runtime::{Buf, BufMut};
 use rustix::fs::{Advice, Mode, OFlags, SeekFrom, fadvise, fsync, ftruncate, seek, syncfs};
 use rustix::io::Errno;
 
-use super::identity::method::Method;
+use super::identity::method::{Method, Tagging};
 use super::identity::{UNREACHABLE, search};
 use super::lustre::stripes::with_any_lock;
 use super::root::Root;
@@ -71,16 +71,13 @@ impl Inner {
         if bfs_handle.bfs != self.uuid || !scheme.may_have_issued(bfs_handle) {
             return Err(UNREACHABLE);
         }
-        let fd = if scheme.method.uses_kernel_handles() {
-            sys::open_handle(root.fd.as_fd(), bfs_handle.handle_type, &bfs_handle.handle, flags)
-                .map_err(stale_if_missing)?
-        } else {
-            let (fd, attributes) = root.identity.locator.open(root, scheme, bfs_handle)?;
-            if flags & libc::O_PATH != 0 {
-                return if attributes.links == 0 { Err(UNREACHABLE) } else { Ok((fd, attributes)) };
-            }
-            despite_mode(fd.as_fd(), || lock_modes(root), || reopen(&fd, flags))?
-        };
+        if !scheme.method.uses_kernel_handles() {
+            let (fd, attributes) = root.identity.locator.open(root, scheme, bfs_handle, flags)?;
+            return if attributes.links == 0 { Err(UNREACHABLE) } else { Ok((fd, attributes)) };
+        }
+        let BfsHandle { handle_type, handle, .. } = bfs_handle;
+        let fd = sys::open_handle(root.fd.as_fd(), *handle_type, handle, flags)
+            .map_err(stale_if_missing)?;
         let status = status_for(root, &fd, flags & libc::O_RDWR != 0).map_err(stale_if_missing)?;
         let is_verified =
             root.identity.mount.verifies_generations() && scheme.relies_on_generation(bfs_handle);
@@ -233,26 +230,6 @@ impl Inner {
         Ok(())
     }
 
-    /// Like [`Self::fsync_tag`], for the entry `name`. Returns false if that is another file.
-    fn fsync_tag_at(
-        &self,
-        root: &Root,
-        directory: &OwnedFd,
-        name: &CStr,
-        bfs_handle: &BfsHandle,
-    ) -> Result<bool, BfsError> {
-        let fd =
-            sys::open_without_links(directory.as_fd(), name, libc::O_PATH | libc::O_NOFOLLOW, 0)?;
-        if self.bfs_handle(&fd)? != *bfs_handle {
-            return Ok(false);
-        }
-        let file = despite_mode(fd.as_fd(), || lock_modes(root), || reopen(&fd, libc::O_RDONLY))?;
-        // A FUSE server may have opened whichever file has the path by now.
-        let inode = sys::status(file.as_fd(), c"")?.attributes.inode;
-        fsync(file)?;
-        Ok(root.identity.verdict.scheme()?.inode_of(bfs_handle) == Some(inode))
-    }
-
     /// Fsyncs a directory. Concurrent callers for the same directory share one fsync.
     fn fsync_directory(&self, directory: &OwnedFd) -> Result<(), BfsError> {
         let status = sys::cached_status(directory.as_fd(), c"")?;
@@ -292,14 +269,16 @@ impl Inner {
         let Ok(parent) = self.open_directory(&root, directory) else {
             return Ok(vec![false; files.len()]);
         };
-        let has_tags = root.identity.verdict.scheme()?.method == Method::InodeAndTag;
+        let scheme = root.identity.verdict.scheme()?;
+        let has_tags = scheme.method == Method::InodeAndTag;
         let is_there = |(name, bfs_handle): &(Vec<u8>, BfsHandle)| {
             let Ok(name) = CString::new(name.as_slice()) else { return false };
             if !has_tags {
-                let there = self.bfs_handle_at(parent.as_fd(), &name, None);
+                let there = self.bfs_handle_at(parent.as_fd(), &name, None, Tagging::Assign);
                 return there.is_ok_and(|there| there == *bfs_handle);
             }
-            self.fsync_tag_at(&root, &parent, &name, bfs_handle) == Ok(true)
+            let inode = scheme.inode_of(bfs_handle);
+            inode.is_some_and(|inode| fsync_entry(&root, &parent, &name, inode) == Ok(true))
         };
         // Check before the fsync: only entries that exist when it starts are durable when it ends.
         let found: Vec<bool> = files.iter().map(is_there).collect();
@@ -310,13 +289,41 @@ impl Inner {
     }
 }
 
+/// Fsyncs the entry `name`, and with it its tag. Returns false unless it has the number `inode`. The
+/// tag needs no test: if another file has the number, the wanted one has no name left to keep.
+fn fsync_entry(
+    root: &Root,
+    directory: &OwnedFd,
+    name: &CStr,
+    inode: u64,
+) -> Result<bool, BfsError> {
+    let fd = sys::open_without_links(directory.as_fd(), name, libc::O_PATH | libc::O_NOFOLLOW, 0)?;
+    if !may_be_opened(&sys::local_status(fd.as_fd())?) {
+        return Ok(false);
+    }
+    let file = despite_mode(fd.as_fd(), || lock_modes(root), || reopen(&fd, libc::O_RDONLY))?;
+    // A FUSE server may have opened whichever file has the path by now.
+    let status = sys::status(file.as_fd(), c"")?;
+    fsync(file)?;
+    Ok((status.dev, status.attributes.inode) == (root.dev, inode))
+}
+
+/// False for a file whose open can block or have an effect, such as a device.
+pub(super) fn may_be_opened(status: &sys::FileStatus) -> bool {
+    status.is(libc::S_IFREG) || status.is(libc::S_IFDIR)
+}
+
 /// Lustre opens a cached inode without a request. If another client has deleted the file, the next
 /// call reports `ENOENT`.
 pub(super) fn stale_if_missing(error: BfsError) -> BfsError {
     if error == BfsError::Errno(libc::ENOENT) { UNREACHABLE } else { error }
 }
 
-fn status_for(root: &Root, fd: &OwnedFd, writable: bool) -> Result<sys::FileStatus, BfsError> {
+pub(super) fn status_for(
+    root: &Root,
+    fd: &OwnedFd,
+    writable: bool,
+) -> Result<sys::FileStatus, BfsError> {
     if writable && root.identity.mount.is_lustre() {
         sys::owner_status(fd.as_fd())
     } else {

@@ -30,7 +30,6 @@ mod probe;
 mod recheck;
 mod resolve;
 mod root;
-mod shared_checks;
 mod single_user;
 mod stepwise;
 mod sys;
@@ -132,7 +131,6 @@ struct Inner {
     current: Mutex<Arc<Root>>,
     /// Whether the last check of the marker succeeded.
     passed_check: AtomicBool,
-    checks: shared_checks::SharedChecks,
     locks: lock_files::LockFiles,
     changes: changes::Changes,
     barrier: Barrier,
@@ -166,7 +164,6 @@ impl PosixBfs {
             files_max: limits.files_max,
             current: Mutex::new(Arc::new(root)),
             passed_check: AtomicBool::new(false),
-            checks: shared_checks::SharedChecks::default(),
             locks: lock_files::LockFiles::default(),
             changes: changes::Changes::default(),
             barrier: Barrier::default(),
@@ -358,10 +355,20 @@ impl Inner {
     /// Checks that `errno` came from the BFS. A missing name, attribute or file is the common case, and
     /// needs only the evidence that `root` is still mounted and has not been restored.
     fn confirm(&self, errno: i32, root: &Root) -> Result<(), BfsError> {
-        if matches!(errno, libc::ENOENT | libc::ENODATA | libc::ESTALE)
-            && self.passed_check.load(Ordering::SeqCst)
-            && root.identity.is_current_at(root, &self.path)
-        {
+        if !matches!(errno, libc::ENOENT | libc::ENODATA | libc::ESTALE) {
+            return self.recheck();
+        }
+        if self.is_still_mounted(root) { Ok(()) } else { self.check() }
+    }
+
+    fn is_still_mounted(&self, root: &Root) -> bool {
+        self.passed_check.load(Ordering::SeqCst) && root.identity.is_current_at(root, &self.path)
+    }
+
+    /// Like [`Self::check`], but takes two calls if neither the marker nor the identity file has changed.
+    fn recheck(&self) -> Result<(), BfsError> {
+        let root = self.root();
+        if root.last_check.still_holds() && self.is_still_mounted(&root) {
             return Ok(());
         }
         self.check()
@@ -372,19 +379,8 @@ impl Inner {
     /// changed, a new root replaces the old one. A negative verdict is not an error here, because
     /// lock files must work regardless.
     fn check(&self) -> Result<(), BfsError> {
-        let root = self.root();
-        if self.passed_check.load(Ordering::SeqCst)
-            && root.last_check.still_holds()
-            && root.identity.is_current(&root)
-        {
-            return Ok(());
-        }
-        let begun = self.checks.ticket();
         let result = self.check_marker();
         self.passed_check.store(result.is_ok(), Ordering::SeqCst);
-        if result.is_ok() {
-            self.checks.note_passed(begun);
-        }
         result
     }
 
@@ -398,9 +394,9 @@ impl Inner {
         })?;
         let use_other = !held.same_as(&there);
         let checked = if use_other { &there } else { &*held };
-        let bytes = checked
-            .marker()
-            .map_err(|error| lost(format!("cannot read the marker file: {error}")))?;
+        let unreadable_marker = |error| lost(format!("cannot read the marker file: {error}"));
+        let marker_state = checked.last_check.observe(checked).map_err(unreadable_marker)?;
+        let bytes = checked.marker().map_err(unreadable_marker)?;
         let uuid = marker::decode(&bytes)
             .map_err(|error| lost(format!("invalid marker file: {error}")))?;
         if uuid != self.uuid {
@@ -419,7 +415,7 @@ impl Inner {
             && (held.identity.is_current(&held)
                 || held.identity.still_holds(&held).map_err(unreadable)?)
         {
-            held.last_check.record(&held, &self.path, bytes);
+            held.last_check.record(marker_state);
             return Ok(());
         }
         there.identity = RootIdentity::of(&there).map_err(unreadable)?;
@@ -452,11 +448,8 @@ impl Inner {
 
 impl Bfs for PosixBfs {
     fn check(&self) -> BfsFuture<()> {
-        let request = self.inner.checks.ticket();
-        self.submit(&self.data, move |inner| {
-            if !inner.checks.has_served(request) || !inner.passed_check.load(Ordering::SeqCst) {
-                inner.check()?;
-            }
+        self.submit(&self.data, |inner| {
+            inner.recheck()?;
             inner.root().identity.verdict.scheme().map(drop)
         })
     }

@@ -16,6 +16,7 @@ use rustix::io::Errno;
 use super::anchored::visible_path;
 use super::credentials::as_caller;
 use super::hidden::move_local_names_out;
+use super::identity::method::Tagging;
 use super::identity::tracking::Victim;
 use super::lustre::WITHOUT_LAYOUT;
 use super::resolve::{c_path, is_internal, is_refused};
@@ -176,7 +177,8 @@ impl Inner {
             self.commit_metadata(self.barrier.ticket(), None)?;
         }
         let status = sys::status(fd.as_fd(), c"")?;
-        let bfs_handle = self.bfs_handle_at(fd.as_fd(), c"", Some(&status))?;
+        let tagging = if created { Tagging::AssignNew } else { Tagging::Assign };
+        let bfs_handle = self.bfs_handle_at(fd.as_fd(), c"", Some(&status), tagging)?;
         let attributes = visible(&self.root(), status.attributes);
         Ok(FoundFile { attributes, bfs_handle, created, birth_ns: status.birth_ns, path: None })
     }

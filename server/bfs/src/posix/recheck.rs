@@ -1,69 +1,57 @@
 //! Repeats a successful check of the marker without opening a file. Each sync and each removal needs
 //! such a check, and on a parallel file system each open and close is a request.
 
-use std::ffi::CString;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
-use rustix::fs::CWD;
-
-use super::resolve::c_path;
+use super::identity::now;
+use super::identity::verify::{Version, version};
 use super::root::Root;
 use super::{marker, sys};
-use crate::{BfsError, PRIVATE_DIRECTORY};
+use crate::BfsError;
 
-/// The evidence of a root's last full check.
+/// The marker as a root's last full check has found it.
 #[derive(Default)]
-pub(super) struct LastCheck(Mutex<Option<Arc<Evidence>>>);
+pub(super) struct LastCheck(Mutex<Option<Arc<MarkerState>>>);
 
-struct Evidence {
-    /// The absolute paths of the root and of the marker, and where they must lead.
-    places: [(CString, sys::Place); 2],
-    marker: OwnedFd,
-    /// A takeover rewrites the marker in place.
-    contents: Vec<u8>,
+/// The state of the marker before a full check reads it.
+pub(super) struct MarkerState {
+    /// Opened with `O_PATH`, which a file system's servers do not see.
+    fd: OwnedFd,
+    version: Version,
+    first_seen_at: Duration,
+    /// True if any later change gives the marker another ctime. A takeover rewrites it in place.
+    is_settled: bool,
 }
 
 impl LastCheck {
-    /// Records that `root`, at `path`, has passed a check with these contents of its marker.
-    pub fn record(&self, root: &Root, path: &Path, contents: Vec<u8>) {
-        // NFS and FUSE revalidate names and data only at an open.
-        if root.has_kernel_handles() && !root.identity.mount.is_nfs() {
-            let evidence = Evidence::collect(root, path, contents).ok().map(Arc::new);
-            *self.0.lock().unwrap_or_else(PoisonError::into_inner) = evidence;
-        }
+    fn state(&self) -> MutexGuard<'_, Option<Arc<MarkerState>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// False if a full check is needed.
+    /// Begins a full check of `root`.
+    pub fn observe(&self, root: &Root) -> Result<MarkerState, BfsError> {
+        let fd = root.open_private(marker::NAME, libc::O_PATH)?;
+        let version = version(&sys::status(fd.as_fd(), c"")?);
+        let earlier = self.state().clone().filter(|earlier| earlier.version == version);
+        let first_seen_at = earlier.map_or_else(now, |earlier| earlier.first_seen_at);
+        let granularity_ns = root.identity.properties.timestamp_granularity_ns;
+        let is_settled =
+            now() > first_seen_at + Duration::from_nanos(granularity_ns.unsigned_abs());
+        Ok(MarkerState { fd, version, first_seen_at, is_settled })
+    }
+
+    /// Records that the check which began with `state` has passed.
+    pub fn record(&self, state: MarkerState) {
+        *self.state() = Some(Arc::new(state));
+    }
+
+    /// True if the marker has not changed since the last full check.
     pub fn still_holds(&self) -> bool {
-        let evidence = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        evidence.is_some_and(|evidence| evidence.is_unchanged() == Ok(true))
-    }
-}
-
-impl Evidence {
-    fn collect(root: &Root, path: &Path, contents: Vec<u8>) -> Result<Self, BfsError> {
-        let marker = root.open_private(marker::NAME, libc::O_RDONLY)?;
-        let root_path = c_path(path.join(".").as_os_str().as_bytes())?;
-        let marker_path =
-            c_path(path.join(PRIVATE_DIRECTORY).join(marker::NAME).as_os_str().as_bytes())?;
-        let places = [
-            (root_path, sys::place_of(root.fd.as_fd(), c"")?),
-            (marker_path, sys::place_of(marker.as_fd(), c"")?),
-        ];
-        Ok(Self { places, marker, contents })
-    }
-
-    fn is_unchanged(&self) -> Result<bool, BfsError> {
-        for (path, place) in &self.places {
-            if sys::place_of(CWD, path)? != *place {
-                return Ok(false);
-            }
-        }
-        let mut bytes = vec![0; self.contents.len() + 1];
-        let len = rustix::io::pread(&self.marker, &mut bytes[..], 0)?;
-        Ok(bytes[..len] == self.contents)
+        let state = self.state().clone().filter(|state| state.is_settled);
+        state.is_some_and(|state| {
+            sys::status(state.fd.as_fd(), c"").is_ok_and(|status| version(&status) == state.version)
+        })
     }
 }

@@ -141,18 +141,6 @@ pub(super) fn handle_of(fd: BorrowedFd<'_>, name: &CStr) -> Result<(i32, Vec<u8>
     Ok((raw.kind, raw.data[..len].to_vec()))
 }
 
-/// Identifies a file together with the mount through which a path reaches it.
-#[derive(PartialEq, Eq)]
-pub(super) struct Place {
-    mount: i32,
-    handle: [u8; HANDLE_BYTES_MAX],
-}
-
-/// Returns the place of `path` below `fd`, or of `fd` itself if `path` is empty.
-pub(super) fn place_of(fd: BorrowedFd<'_>, path: &CStr) -> Result<Place, BfsError> {
-    handle_and_mount(fd, path).map(|(raw, mount)| Place { mount, handle: raw.data })
-}
-
 /// The id of an open file's mount, as in the mount table. `statx` has it only since Linux 5.8.
 pub(super) fn mount_id(fd: BorrowedFd<'_>) -> Result<u64, BfsError> {
     if let Ok((_, mount)) = handle_and_mount(fd, c"") {

@@ -14,6 +14,11 @@ use super::FileRunner;
 use crate::error;
 use crate::file_jobs::{FileJob, Force};
 
+/// True if the file on the BFS is as its record expects, and has no conflict.
+pub(super) fn is_unchanged(record: &FileRecord, found: &Attributes) -> bool {
+    compare(record, stamp_of(found), found.ctime_ns) == Comparison::Same && !record.rare().conflict
+}
+
 impl FileRunner {
     /// Like [`Self::resolve_external_change`], but returns the file's attributes afterwards, or
     /// `None` if nothing is left to sync. An unchanged file takes one stat.
@@ -22,10 +27,7 @@ impl FileRunner {
         job: &Rc<FileJob>,
     ) -> Result<Option<Attributes>, Failure> {
         let found = self.stat(&job.quiescent_record()?).await?;
-        let record = job.quiescent_record()?;
-        if compare(&record, stamp_of(&found), found.ctime_ns) == Comparison::Same
-            && !record.rare().conflict
-        {
+        if is_unchanged(&job.quiescent_record()?, &found) {
             return Ok(Some(found));
         }
         if !self.resolve_external_change(job).await? {
@@ -45,9 +47,7 @@ impl FileRunner {
         // Another node may have served the partition and synced the file during the stat.
         let record = job.quiescent_record()?;
         let comparison = compare(&record, stamp, found.ctime_ns);
-        if comparison == Comparison::Same && !record.rare().conflict
-            || Mutant::IgnoreGuard.is_active()
-        {
+        if is_unchanged(&record, &found) || Mutant::IgnoreGuard.is_active() {
             return Ok(true);
         }
         if comparison != Comparison::Changed && !record.rare().conflict {

@@ -15,7 +15,7 @@ use std::ffi::CString;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Duration;
 
-use rustix::fs::{AtFlags, Mode, mkdirat, readlinkat, renameat, symlinkat, unlinkat};
+use rustix::fs::{AtFlags, Mode, mkdirat, readlinkat, renameat, statat, symlinkat, unlinkat};
 use rustix::io::Errno;
 use rustix::time::{ClockId, clock_gettime};
 
@@ -78,6 +78,10 @@ impl Hints<'_> {
         Hint::decode(readlinkat(self.0, path, Vec::new()).ok()?.as_bytes())
     }
 
+    fn has_entry(self, path: &str) -> bool {
+        statat(self.0, path, AtFlags::SYMLINK_NOFOLLOW).is_ok()
+    }
+
     /// Returns a file's hint. A retired hint becomes live again: a client may have opened the file
     /// on one node while another node dropped its previous record.
     pub fn get(self, inode: u64) -> Option<Hint> {
@@ -91,7 +95,7 @@ impl Hints<'_> {
 
     /// True if a file has a live or retired hint.
     pub fn exists(self, inode: u64) -> bool {
-        self.read(&live_path(inode)).or_else(|| self.read(&retired_path(inode))).is_some()
+        self.has_entry(&live_path(inode)) || self.has_entry(&retired_path(inode))
     }
 
     pub fn set(self, inode: u64, hint: &Hint) -> Result<(), BfsError> {
@@ -135,7 +139,7 @@ impl Hints<'_> {
     }
 
     pub fn is_removed(self, inode: u64, birth_ns: i64) -> bool {
-        readlinkat(self.0, removed_path(inode, birth_ns), Vec::new()).is_ok()
+        self.has_entry(&removed_path(inode, birth_ns))
     }
 
     /// Removes a bucket's entries that are not live and have reached the age `retention`. Returns

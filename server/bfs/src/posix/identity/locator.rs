@@ -15,9 +15,10 @@ use super::hints::{self, Hint, Hints};
 use super::method::Scheme;
 use super::search::{self, Search, join, split};
 use super::{UNREACHABLE, now, random};
+use crate::posix::files::{may_be_opened, reopen, status_for};
 use crate::posix::root::Root;
 use crate::posix::single_user::{despite_mode, is_single_user, lock_modes};
-use crate::posix::sys;
+use crate::posix::sys::{self, FileStatus};
 use crate::{BfsError, PRIVATE_DIRECTORY};
 
 /// Number of paths in each of the two generations of the memory cache.
@@ -90,17 +91,18 @@ impl Locator {
         memory.recent.get(&inode).or_else(|| memory.older.get(&inode)).cloned()
     }
 
-    /// Opens the file that `bfs_handle` names with `O_PATH`, and returns its current attributes.
+    /// Opens the file that `bfs_handle` names, and returns its attributes.
     pub fn open(
         &self,
         root: &Root,
         scheme: Scheme,
         bfs_handle: &BfsHandle,
+        flags: i32,
     ) -> Result<(OwnedFd, Attributes), BfsError> {
         let inode = scheme.inode_of(bfs_handle).ok_or(UNREACHABLE)?;
         let attempt = |path: Option<Vec<u8>>, moved: bool| -> Result<Option<_>, BfsError> {
             let Some(path) = path else { return Ok(None) };
-            let Some(found) = open_verified(root, scheme, &path, inode, bfs_handle)? else {
+            let Some(found) = open_verified(root, scheme, &path, flags, bfs_handle)? else {
                 return Ok(None);
             };
             self.memory().insert(inode, Location { path, moved: false });
@@ -123,7 +125,9 @@ impl Locator {
         if let Some(hint) = hints_of(root).get(inode)
             && let Some(directory) = self.directory_path(root, hint.parent)
         {
-            if let Some(found) = attempt(Some(join(&directory, &hint.name)), false)? {
+            let is_new = |path: &Vec<u8>| known.as_ref().is_none_or(|known| known.path != *path);
+            if let Some(found) = attempt(Some(join(&directory, &hint.name)).filter(is_new), false)?
+            {
                 return Ok(found);
             }
             if is_removed() {
@@ -324,7 +328,7 @@ fn open_path(root: &Root, path: &[u8]) -> Result<OwnedFd, BfsError> {
 
 fn inode_at(root: &Root, path: &[u8]) -> Result<u64, BfsError> {
     let fd = open_path(root, path)?;
-    Ok(sys::cached_status(fd.as_fd(), c"")?.attributes.inode)
+    Ok(sys::local_status(fd.as_fd())?.attributes.inode)
 }
 
 /// Opens `path` if it leads to `inode`. Fails if that number now belongs to another file.
@@ -332,22 +336,45 @@ fn open_verified(
     root: &Root,
     scheme: Scheme,
     path: &[u8],
-    inode: u64,
+    flags: i32,
     bfs_handle: &BfsHandle,
 ) -> Result<Option<(OwnedFd, Attributes)>, BfsError> {
-    let opened = open_path(root, path).and_then(|fd| Ok((sys::status(fd.as_fd(), c"")?, fd)));
-    let (status, fd) = match opened {
+    let inode = scheme.inode_of(bfs_handle).ok_or(UNREACHABLE)?;
+    let opened = open_path(root, path).and_then(|fd| open_if_inode(root, fd, inode, flags));
+    let (fd, status) = match opened {
         Err(error) if is_absent(&error) => return Ok(None),
         opened => opened?,
     };
-    if (status.dev, status.attributes.inode) != (root.dev, inode) {
-        return Ok(None);
-    }
     if scheme.matches(fd.as_fd(), &status, bfs_handle)? {
         Ok(Some((fd, status.attributes)))
     } else {
         Err(UNREACHABLE)
     }
+}
+
+/// Opens the `O_PATH` descriptor `found` with `flags`. Fails with `ESTALE` unless it has the number
+/// `inode`. The status follows the open, because a FUSE server opens whichever file has the path.
+fn open_if_inode(
+    root: &Root,
+    found: OwnedFd,
+    inode: u64,
+    flags: i32,
+) -> Result<(OwnedFd, FileStatus), BfsError> {
+    let is_wanted =
+        |status: &FileStatus| (status.dev, status.attributes.inode) == (root.dev, inode);
+    let fd = if flags & libc::O_PATH != 0 {
+        found
+    } else {
+        // The open of another file could fail, or have an effect.
+        let is_safe = |status: FileStatus| is_wanted(&status) && may_be_opened(&status);
+        if !is_safe(sys::local_status(found.as_fd())?) && !is_safe(sys::status(found.as_fd(), c"")?)
+        {
+            return Err(UNREACHABLE);
+        }
+        despite_mode(found.as_fd(), || lock_modes(root), || reopen(&found, flags))?
+    };
+    let status = status_for(root, &fd, flags & libc::O_RDWR != 0)?;
+    if is_wanted(&status) { Ok((fd, status)) } else { Err(UNREACHABLE) }
 }
 
 /// Follows the hints from a file up to the root.

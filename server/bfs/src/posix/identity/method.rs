@@ -84,6 +84,8 @@ impl Method {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::posix) enum Tagging {
     Assign,
+    /// The file has just been created, so it probably has no tag to read.
+    AssignNew,
     ReadOnly,
 }
 
@@ -210,8 +212,8 @@ fn tag_of(fd: BorrowedFd<'_>, status: &FileStatus, tagging: Tagging) -> Result<i
     if !status.is(libc::S_IFREG) && !status.is(libc::S_IFDIR) {
         return Ok(0);
     }
-    let mut tag = read_tag(fd)?;
-    if tag.is_none() && tagging == Tagging::Assign {
+    let mut tag = if tagging == Tagging::AssignNew { None } else { read_tag(fd)? };
+    if tag.is_none() && tagging != Tagging::ReadOnly {
         match assign_tag(fd) {
             Ok(assigned) => tag = assigned,
             Err(BfsError::Errno(

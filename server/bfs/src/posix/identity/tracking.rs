@@ -25,7 +25,7 @@ fn located_scheme(root: &Root) -> Option<Scheme> {
 impl Inner {
     /// Returns the BFS handle of an open file.
     pub(in crate::posix) fn bfs_handle(&self, fd: &OwnedFd) -> Result<BfsHandle, BfsError> {
-        self.bfs_handle_at(fd.as_fd(), c"", None)
+        self.bfs_handle_at(fd.as_fd(), c"", None, Tagging::Assign)
     }
 
     /// Returns the BFS handle of `name` in the directory `fd`, or of `fd` itself if `name` is
@@ -35,11 +35,12 @@ impl Inner {
         fd: BorrowedFd<'_>,
         name: &CStr,
         status: Option<&sys::FileStatus>,
+        tagging: Tagging,
     ) -> Result<BfsHandle, BfsError> {
         let root = self.root();
         let scheme = root.identity.verdict.scheme()?;
         let own = if scheme.method.uses_kernel_handles() {
-            scheme.identify(fd, name, status, Tagging::Assign)?
+            scheme.identify(fd, name, status, tagging)?
         } else if name.is_empty() {
             let status = match status {
                 Some(status) => status,
@@ -50,7 +51,7 @@ impl Inner {
                 return Err(BfsError::Errno(libc::EXDEV));
             }
             root.identity.locator.remember(&root, fd, status.attributes.inode);
-            scheme.identify(fd, c"", Some(status), Tagging::Assign)?
+            scheme.identify(fd, c"", Some(status), tagging)?
         } else {
             let flags = libc::O_PATH | libc::O_NOFOLLOW;
             return self.bfs_handle(&sys::open_without_links(fd, name, flags, 0)?);
@@ -107,7 +108,7 @@ impl Inner {
         }
         let name = private_name(name)?;
         let status = sys::status(root.private.as_fd(), &name);
-        let bfs_handle = self.bfs_handle_at(root.private.as_fd(), &name, None);
+        let bfs_handle = self.bfs_handle_at(root.private.as_fd(), &name, None, Tagging::Assign);
         call()?;
         if let (Ok(status), Ok(bfs_handle)) = (status, bfs_handle)
             && status.attributes.links <= 1

@@ -58,11 +58,11 @@ impl Verdict {
     }
 }
 
-/// Changes whenever the identity file is replaced: its inode number, ctime and link count. No
-/// program can restore a ctime.
-type Version = (u64, i64, u32);
+/// Changes whenever a file is replaced: its inode number, ctime and link count. No program can
+/// restore a ctime.
+pub(in crate::posix) type Version = (u64, i64, u32);
 
-const fn version(status: &FileStatus) -> Version {
+pub(in crate::posix) const fn version(status: &FileStatus) -> Version {
     (status.attributes.inode, status.attributes.ctime_ns, status.attributes.links)
 }
 
