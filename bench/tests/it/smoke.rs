@@ -170,7 +170,7 @@ fn real_long_every_benchmark_runs_on_every_kind_of_system() {
         let mount = processes.iter().find(|process| process["process"] == "bbfs").expect("bbfs");
         assert!(mount["cpu_seconds"].as_f64() > Some(0.0), "{mount}");
     }
-    assert_eq!(report["goals"].as_array().map(Vec::len), Some(45));
+    assert_eq!(report["goals"].as_array().map(Vec::len), Some(67));
 }
 
 #[test]
