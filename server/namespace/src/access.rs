@@ -29,7 +29,8 @@ impl FileAccess {
     /// The value of [`bb_proto::meta::FileOpen::sender`]. Any node opens files for reading to answer
     /// the query of a lease, and closes them itself.
     pub(super) fn open_sender(&self, request: &Request, rights: Rights) -> u32 {
-        let (node, map) = (self.ctx.shared.node.0, self.ctx.shared.map());
+        let node = self.ctx.shared.node.0;
+        let map = self.ctx.shared.map();
         let partition = partition_of_session(SessionId(request.session), map.partition_count());
         let is_primary = map.partition(partition).is_some_and(|entry| entry.primary == node);
         if is_primary || rights.allows(Rights::WRITE) { node } else { 0 }

@@ -331,7 +331,7 @@ fn inode_at(root: &Root, path: &[u8]) -> Result<u64, BfsError> {
     Ok(sys::local_status(fd.as_fd())?.attributes.inode)
 }
 
-/// Opens `path` if it leads to `inode`. Fails if that number now belongs to another file.
+/// Opens `path` if it leads to the handle's inode number. Fails if that now belongs to another file.
 fn open_verified(
     root: &Root,
     scheme: Scheme,
