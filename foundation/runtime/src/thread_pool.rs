@@ -157,6 +157,8 @@ impl Shared {
         let thread_free = state.idle > state.queue.len();
         if thread_free {
             state.queue.push_back(job);
+            // The woken thread may run at once, and would then go to sleep again on the lock.
+            drop(state);
             self.work.notify_one();
             return Ok(());
         }

@@ -288,6 +288,12 @@ pub trait Bfs {
     /// back when it ends.
     fn check(&self) -> BfsFuture<()>;
 
+    /// True if the last [`Bfs::check`] succeeded. That suffices to begin work which checks again
+    /// before it writes or discards data.
+    fn passed_last_check(&self) -> bool {
+        false
+    }
+
     /// True if the implementation itself confirms, after every call that fails with an errno, that
     /// the right file system is mounted.
     fn checks_errors(&self) -> bool {
@@ -420,7 +426,9 @@ pub trait Bfs {
     fn lookup(&self, caller: &Credentials, path: &[u8], no_follow: bool) -> BfsFuture<FoundFile>;
 
     /// Like [`Bfs::lookup`], plus the result of [`XattrCall::List`] if the same call provides it.
-    /// After a restore in place, it may find a directory until the next [`Bfs::check`].
+    ///
+    /// The result may only answer a client. After a restore in place, it describes the restored
+    /// files until the next [`Bfs::check`].
     fn lookup_with_xattrs(
         &self,
         caller: &Credentials,

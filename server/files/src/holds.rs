@@ -7,6 +7,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bb_bfs::FoundFile;
+use bb_cluster::Tree;
 use bb_partition::Partition;
 use bb_proto::lease::{
     Change, ChangeReply, EVERYTHING, FileCacheable, WAIT_MAX, file_key, owner_of,
@@ -33,6 +34,11 @@ impl Affected {
         for tree in trees {
             self.0.entry(*tree).or_default().keys.push(key);
         }
+    }
+
+    /// True if the change needs no hold.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
     /// Adds a key that concurrent changes must hold in turn.
@@ -76,7 +82,8 @@ impl FileContext {
         }
         let annex = self.shared.annex();
         let through: Vec<u64> = annex.trees_through(fid_of(file)).map(|tree| tree.id).collect();
-        if annex.trees.is_empty() || !through.is_empty() {
+        let has_no_bfs_files = |tree: &Tree| tree.write_back.is_some() && tree.is_active();
+        if annex.trees.iter().all(has_no_bfs_files) || !through.is_empty() {
             return through;
         }
         match self.locate(file).await {
@@ -112,9 +119,7 @@ impl FileContext {
     pub async fn recall_file(&self, file: &BfsHandle) -> Result<(), Failure> {
         // A write that no open announces must fail once its tree may have been published for good.
         let annex = self.shared.annex();
-        if synthetic(file)
-            .is_some_and(|(id, _)| !annex.tree(id).is_some_and(bb_cluster::Tree::is_active))
-        {
+        if synthetic(file).is_some_and(|(id, _)| !annex.tree(id).is_some_and(Tree::is_active)) {
             return Err(Failure::errno(libc::ESTALE, "the file's write-back tree has ended"));
         }
         if !self.has_trees() {
@@ -154,7 +159,7 @@ impl FileContext {
         affected: Affected,
         change: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
-        if affected.0.is_empty() {
+        if affected.is_empty() {
             return change.await;
         }
         let (id, annex_epoch) = (self.rt.random_u64(), self.shared.annex().epoch);

@@ -202,7 +202,7 @@ impl FileRunner {
     }
 
     async fn run_sync(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
-        self.check_bfs_for(job).await?;
+        self.check_known_outage(job).await?;
         let record = job.record()?;
         job.mtime_settling.set(Some(self.ctx.begin_settling(record.mtime_ns)));
         // A writer can have reported the time of a write that it has not yet committed, and need
@@ -462,7 +462,7 @@ impl FileRunner {
     }
 
     async fn run_prestage(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
-        self.check_bfs_for(job).await?;
+        self.check_known_outage(job).await?;
         let (record, found) = self
             .retry_while_busy(job, async || {
                 let _lock = self.files.records.lock(job.fid).await;
@@ -535,7 +535,7 @@ impl FileRunner {
     }
 
     async fn run_purge(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
-        self.check_bfs_for(job).await?;
+        self.check_known_outage(job).await?;
         let record = job.record()?;
         job.await_syncs_ahead().await?;
         if job.region_kind() == Kind::Purge {
@@ -570,6 +570,14 @@ impl FileRunner {
                 result => return result,
             }
         }
+    }
+
+    /// Keeps a job from starting during an outage. Its regions check before they transfer or purge.
+    async fn check_known_outage(&self, job: &FileJob) -> Result<(), Failure> {
+        if self.ctx.bfs.passed_last_check() && !job.resumed {
+            return Ok(());
+        }
+        self.check_bfs_for(job).await
     }
 
     async fn check_bfs_for(&self, job: &FileJob) -> Result<(), Failure> {

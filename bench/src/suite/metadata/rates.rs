@@ -39,7 +39,7 @@ const COLUMNS: [(&str, Pair); 9] = [
 ];
 
 /// Number, text, benchmark, systems and lower bound.
-const GOALS: [(&str, &str, &str, Pair, f64); 25] = [
+const GOALS: [(&str, &str, &str, Pair, f64); 26] = [
     ("12a", "create: mount / C API", "create", (MOUNT, OURS), 0.6),
     ("12b", "stat: mount / C API", "stat", (MOUNT, OURS), 0.6),
     ("12c", "remove: mount / C API", "remove", (MOUNT, OURS), 0.6),
@@ -63,16 +63,19 @@ const GOALS: [(&str, &str, &str, Pair, f64); 25] = [
     ("18d", "create: write-back tree / MooseFS", "create", (WRITE_BACK, MOOSE), 1.0),
     ("12r", "read a tree: write-back tree / MooseFS", "tree-again", (WRITE_BACK, MOOSE), 1.0),
     ("12s", "shared remove: write-back tree / CephFS", "remove-shared", (WRITE_BACK, CEPH), 1.5),
-    ("12t", "empty create: mount / CephFS", "create-empty", (MOUNT, CEPH), 0.8),
-    ("12u", "open and close: mount / CephFS", "open-close", (MOUNT, CEPH), 0.8),
+    ("12t", "empty create: mount / CephFS", "create-empty", (MOUNT, CEPH), 1.2),
+    ("12u", "open and close: mount / CephFS", "open-close", (MOUNT, CEPH), 1.2),
+    ("30a", "untar: mount / CephFS", "untar", (MOUNT, CEPH), 1.2),
 ];
 
 /// The goals of `--on-moosefs`, in the same form.
-const GOALS_ON_MOOSEFS: [(&str, &str, &str, Pair, f64); 4] = [
+const GOALS_ON_MOOSEFS: [(&str, &str, &str, Pair, f64); 6] = [
     ("12w", "read prestaged: mount / MooseFS", "epoch-first", (MOUNT, MOOSE), 0.6),
     ("12x", "read prestaged: cached tree / MooseFS", "epoch-first", (CACHED, MOOSE), 1.5),
-    ("12y", "write samples: mount / MooseFS", "epoch-write", (MOUNT, MOOSE), 0.5),
+    ("12y", "write samples: mount / MooseFS", "epoch-write", (MOUNT, MOOSE), 1.1),
     ("12z", "write samples: write-back tree / MooseFS", "epoch-write", (WRITE_BACK, MOOSE), 1.5),
+    ("30b", "stat: mount / MooseFS", "stat", (MOUNT, MOOSE), 0.3),
+    ("30c", "remove: mount / MooseFS", "remove", (MOUNT, MOOSE), 0.2),
 ];
 
 struct Rate {

@@ -2,25 +2,31 @@
 
 use std::process::Command;
 
+use bb_runtime::BufPool;
+
 use super::tests::{O_NEW, Scratch, errno, real, user};
 use super::{Limits, Method, PosixBfs};
-use crate::Bfs;
 use crate::anchor::anchored;
+use crate::{Bfs, Times};
 
 const METHODS: [Method; 3] = [Method::KernelHandle, Method::InodeAndBirth, Method::InodeAndTag];
 
 /// The most calls for each operation and method. A create includes its path, and a new bucket for
 /// its hint.
-const BOUNDS: [(&str, [usize; 3]); 11] = [
-    ("missing", [3, 4, 5]),
+const BOUNDS: [(&str, [usize; 3]); 15] = [
+    ("missing", [2, 3, 4]),
     ("create", [7, 15, 17]),
-    ("lookup", [6, 8, 10]),
+    ("lookup", [5, 7, 9]),
     ("stat", [3, 3, 4]),
-    ("open", [5, 10, 12]),
+    ("open", [6, 11, 13]),
     ("chmod", [3, 3, 4]),
-    ("unlink", [3, 6, 7]),
+    ("unlink", [3, 5, 6]),
+    ("hidden", [1, 1, 1]),
+    ("sync", [9, 11, 14]),
+    ("read", [3, 5, 6]),
     ("next", [2, 3, 4]),
-    ("removed", [2, 4, 4]),
+    ("removed", [2, 3, 3]),
+    ("gone", [2, 7, 7]),
     ("name", [3, 6, 6]),
     ("check", [2, 2, 2]),
 ];
@@ -61,11 +67,32 @@ fn traced_operations() {
             mark(method, "unlink");
             let (bfs_handle, inode) = (&found.bfs_handle, found.attributes.inode);
             bfs.remove_expected(&caller, None, &name, bfs_handle, inode).await.unwrap();
+            mark(method, "hidden");
+            bfs.remove_hidden("open.1").await.unwrap();
             mark(method, "end");
+            calls_of_a_sync(&bfs, &anchored(&base, b"synced"), method).await;
             calls_of_another_node(&scratch, &bfs, method).await;
             repeated_check(&scratch, &bfs, method).await;
         });
     }
+}
+
+/// The calls by handle with which a small file is synced, and then prestaged.
+async fn calls_of_a_sync(bfs: &PosixBfs, path: &[u8], method: Method) {
+    let file = bfs.open(&user(4001), path, O_NEW, 0o644).await.unwrap().bfs_handle;
+    let pool = BufPool::new(4 << 20, false).unwrap();
+    let mut data = pool.alloc(4096).await;
+    data.fill(7);
+    mark(method, "sync");
+    bfs.stat(&file).await.unwrap();
+    bfs.write(&file, vec![(0, data.freeze())]).await.unwrap();
+    bfs.set_times(&file, Times { atime_ns: None, mtime_ns: Some(1) }).await.unwrap();
+    bfs.fsync(&file).await.unwrap();
+    bfs.release(&file).await.unwrap();
+    bfs.stat(&file).await.unwrap();
+    mark(method, "read");
+    bfs.read(&file, 0, pool.alloc(4096).await).await.unwrap();
+    mark(method, "end");
 }
 
 /// The other node has used one file of a deep directory, and knows the others only by their hints.
@@ -85,6 +112,11 @@ async fn calls_of_another_node(scratch: &Scratch, first: &PosixBfs, method: Meth
     other.stat(&next).await.unwrap();
     mark(method, "removed");
     assert_eq!(errno(other.stat(&removed).await), libc::ESTALE);
+    mark(method, "end");
+    let directory = first.mkdir(&root, b"/1/2/3/empty", 0o755).await.unwrap().bfs_handle;
+    first.rmdir(&root, b"/1/2/3/empty").await.unwrap();
+    mark(method, "gone");
+    assert_eq!(first.fsync_removals(Some(&anchored(&directory, b""))).await, Ok(false));
     mark(method, "name");
     let files = vec![(b"next".to_vec(), next)];
     assert_eq!(other.fsync_names(b"/1/2/3/4/5/6", files).await, Ok(vec![true]));

@@ -139,6 +139,15 @@ impl Inner {
         Ok(hidden_file(&self.root(), name)?.map(|file| file.links))
     }
 
+    /// False if the private directory has neither the link nor its first pointer, which is the
+    /// last entry to be removed.
+    pub(super) fn may_have_hidden(&self, name: &str) -> Result<bool, BfsError> {
+        match sys::status(self.root().private.as_fd(), &private_name(name)?) {
+            Err(NO_SUCH_FILE) => Ok(false),
+            found => found.map(|_| true),
+        }
+    }
+
     /// See `Bfs::remove_hidden`.
     pub(super) fn remove_hidden(&self, name: &str) -> Result<(), BfsError> {
         let (root, local) = (self.root(), local_name(name)?);

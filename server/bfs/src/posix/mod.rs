@@ -75,7 +75,7 @@ use super::{
     Bfs, BfsCalls, BfsError, BfsFuture, BfsProperties, Destination, DirPage, FoundFile, NewEntry,
     ReaderLookup, Times, Touched, XattrCall,
 };
-use crate::anchor::is_handle;
+use crate::anchor::{is_anchored, is_handle};
 use crate::process_id::ProcessId;
 
 /// Resource limits.
@@ -221,6 +221,21 @@ impl PosixBfs {
         })
     }
 
+    /// Like [`Self::run_on_path`], for a lookup whose result only a client gets. A name that is
+    /// missing from an anchored directory needs no check, because that directory had its identity.
+    fn answer_lookup<T: Send + 'static>(
+        &self,
+        path: &[u8],
+        lookup: impl FnOnce(&Inner, &[u8]) -> Result<T, BfsError> + Send + 'static,
+    ) -> BfsFuture<T> {
+        const MISSING: BfsError = BfsError::Errno(libc::ENOENT);
+        let answer = self.run_on_path(path, move |inner, path| match lookup(inner, path) {
+            Err(MISSING) if is_anchored(path) => Ok(None),
+            found => found.map(Some),
+        });
+        Box::pin(async move { answer.await?.ok_or(MISSING) })
+    }
+
     /// Runs a metadata barrier. `None` stands for all changes.
     fn commit(&self, touched: Option<Vec<Touched>>) -> BfsFuture<()> {
         let request = self.inner.barrier.ticket();
@@ -258,8 +273,8 @@ impl PosixBfs {
     /// Submits `call` to `pool` immediately. The call runs even if the future is dropped.
     ///
     /// An errno is trusted only if the file system is still the BFS. See invariant 11 (BFS
-    /// identity). The same thread runs that check, because every create begins with a failed lookup
-    /// and a second round trip to the pool would cost more than the check.
+    /// identity). The same thread runs that check, because a second round trip to the pool would
+    /// cost more than the check.
     fn submit<T: Send + 'static>(
         &self,
         pool: &ThreadPool,
@@ -314,16 +329,6 @@ impl Inner {
         let root = self.root();
         let result = call()?;
         self.verify(&root).map(|()| result)
-    }
-
-    /// Like [`Self::verified`], for a call that finds the file at `path`. A restored file does not
-    /// open by its old handle, so only a name can lead to one.
-    fn verified_at<T>(
-        &self,
-        path: &[u8],
-        call: impl FnOnce() -> Result<T, BfsError>,
-    ) -> Result<T, BfsError> {
-        if is_handle(path) { call() } else { self.verified(call) }
     }
 
     /// Fails if `root` was replaced, or its files no longer have their identities.
@@ -452,6 +457,10 @@ impl Bfs for PosixBfs {
             inner.recheck()?;
             inner.root().identity.verdict.scheme().map(drop)
         })
+    }
+
+    fn passed_last_check(&self) -> bool {
+        self.inner.passed_check.load(Ordering::SeqCst)
     }
 
     fn checks_errors(&self) -> bool {
@@ -642,7 +651,9 @@ impl Bfs for PosixBfs {
     fn lookup(&self, caller: &Credentials, path: &[u8], no_follow: bool) -> BfsFuture<FoundFile> {
         let caller = caller.clone();
         self.run_on_path(path, move |inner, path| {
-            inner.verified_at(path, || inner.lookup(&caller, path, no_follow))
+            let lookup = || inner.lookup(&caller, path, no_follow);
+            // A restored file does not open by its old handle.
+            if is_handle(path) { lookup() } else { inner.verified(lookup) }
         })
     }
 
@@ -653,22 +664,14 @@ impl Bfs for PosixBfs {
         no_follow: bool,
     ) -> BfsFuture<(FoundFile, Option<Vec<u8>>)> {
         let caller = caller.clone();
-        self.run_on_path(path, move |inner, path| {
-            let root = inner.root();
-            let (found, names) = inner.lookup_with_xattrs(&caller, path, no_follow)?;
-            // A directory has no dirty data, and its listing and each file in it are verified.
-            if found.attributes.mode & libc::S_IFMT == libc::S_IFDIR || is_handle(path) {
-                inner.require_unchanged(&root)?;
-            } else {
-                inner.verify(&root)?;
-            }
-            Ok((found, names))
+        self.answer_lookup(path, move |inner, path| {
+            inner.lookup_with_xattrs(&caller, path, no_follow)
         })
     }
 
     fn lookup_for_reader(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<ReaderLookup> {
         let caller = caller.clone();
-        self.run_on_path(path, move |inner, path| {
+        self.answer_lookup(path, move |inner, path| {
             inner.verified(|| inner.lookup_for_reader(&caller, path))
         })
     }
@@ -684,7 +687,7 @@ impl Bfs for PosixBfs {
         self.run_on_path(path, move |inner, path| {
             let _change =
                 (flags & libc::O_CREAT != 0).then(|| inner.changes.begin()).transpose()?;
-            let opened = inner.verified_at(path, || inner.open(&caller, path, flags, mode));
+            let opened = inner.verified(|| inner.open(&caller, path, flags, mode));
             let found = inner.traffic.count_open(flags, opened)?;
             inner.publish(&found);
             Ok(found)
@@ -724,7 +727,8 @@ impl Bfs for PosixBfs {
     fn rmdir(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<()> {
         let caller = caller.clone();
         self.change_on_path(path, move |inner, path| {
-            inner.remove(&caller, path, libc::AT_REMOVEDIR, None).map(drop)
+            let remove = || inner.remove(&caller, path, libc::AT_REMOVEDIR, None).map(drop);
+            inner.track_rmdir(&caller, path, remove)
         })
     }
 
@@ -831,6 +835,9 @@ impl Bfs for PosixBfs {
         let name = name.to_owned();
         self.change(&self.names, move |inner| {
             inner.refresh_hidden_names();
+            if !inner.may_have_hidden(&name)? {
+                return Ok(());
+            }
             inner.track_hidden_removal(&name, || inner.remove_hidden(&name))
         })
     }

@@ -287,7 +287,7 @@ fn invariant_11_first_lookup_notices_a_restored_identity_file() {
             bfs.check().await.expect("valid");
             std::fs::copy(&identity, &copy).expect("copy");
             std::fs::rename(&copy, &identity).expect("rename");
-            let found = bfs.lookup_with_xattrs(&user(0), path, true).await;
+            let found = bfs.lookup(&user(0), path, true).await;
             assert!(matches!(found, Err(BfsError::Replaced(_))), "{found:?}");
         });
     }

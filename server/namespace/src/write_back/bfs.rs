@@ -200,6 +200,7 @@ macro_rules! pass {
 impl Bfs for TreeBfs {
     pass! {
         check() -> BfsFuture<()>;
+        passed_last_check() -> bool;
         checks_errors() -> bool;
         uuid() -> [u8; 16];
         mount_point() -> Option<&str>;

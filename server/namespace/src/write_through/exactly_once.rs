@@ -28,6 +28,7 @@ use super::WriteThrough;
 use super::directory_leases::{is_directory, may_change_directory, parents_of};
 use super::last_link::{Removed, link_count};
 use super::links::created_by;
+use super::recalls::NamedFiles;
 use super::temporary::temporary_open;
 use crate::access::with_type;
 use crate::duplicates::{check_tenure, final_reply, is_retryable, no_session};
@@ -366,9 +367,11 @@ impl WriteThrough {
                     _ => None,
                 };
                 // One lookup may lose a race. If the create then failed with an I/O error, another
-                // client's new file would be mistaken for this one.
+                // client's new file would be mistaken for this one. Nothing is removed on the strength
+                // of these lookups, so they need no test for a restore.
                 for _ in 0..PRECHECK_ATTEMPTS {
-                    match self.check_found(lookup(path).await).await {
+                    let found = self.ctx.bfs.lookup_with_xattrs(&request.credentials, path, true);
+                    match self.check_found(found.await.map(|(found, _)| found)).await {
                         Err(failure) if failure.errno == libc::ENOENT => {}
                         found => {
                             found?;
@@ -492,8 +495,11 @@ impl WriteThrough {
         if !self.ctx.has_trees() && !is_held {
             return self.call_in_turn(partition, tenure, op_id, intent, has_called).await;
         }
-        let call = async |intent| {
-            let intent = self.update_intent(partition, tenure, op_id, intent).await?;
+        let files = NamedFiles::of(intent);
+        let call = async |mut intent| {
+            if is_held || files.has_waited.get() || has_called.get() {
+                intent = self.update_intent(partition, tenure, op_id, intent).await?;
+            }
             let had_called = has_called.get();
             let result = self.call_in_turn(partition, tenure, op_id, &intent, has_called).await;
             if result.as_ref().is_err_and(|failure| failure.kind() == Code::StaleFile)
@@ -509,7 +515,6 @@ impl WriteThrough {
             let call = call(NamespaceIntent { request, ..intent.clone() });
             async move { self.hold_directories(&parents, holder, call).await }.boxed_local()
         };
-        let files: Vec<_> = intent.source.iter().chain(&intent.victim).collect();
         Box::pin(self.change_names(&intent.request, &files, &run)).await
     }
 

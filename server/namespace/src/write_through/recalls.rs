@@ -5,6 +5,8 @@
 //! it to a file that was not recalled. Without any tree, only the changes that may have to wait for
 //! directory leases come here.
 
+use std::cell::Cell;
+
 use bb_bfs::anchor::{anchored, is_anchored, is_name, split};
 use bb_files::context::to_failure;
 use bb_files::fid_of;
@@ -20,6 +22,28 @@ use crate::duplicates::is_retryable;
 
 /// Runs an operation with the anchored form of its request.
 type Run<'a, T> = &'a dyn Fn(Request) -> LocalBoxFuture<'a, Result<T, Failure>>;
+
+/// The files that an operation on names removes, moves or links.
+#[derive(Default)]
+pub(super) struct NamedFiles<'a> {
+    /// The source and the victim in its intent.
+    handles: Vec<&'a BfsHandle>,
+    /// True for the unlink of a file's only name.
+    is_only_name: bool,
+    /// Set if the operation has waited for a recall, so that its names may have other files.
+    pub has_waited: Cell<bool>,
+}
+
+impl<'a> NamedFiles<'a> {
+    pub fn of(intent: &'a NamespaceIntent) -> Self {
+        let is_unlink = matches!(intent.request.op, Some(NamespaceOp::Unlink(_)));
+        Self {
+            handles: intent.source.iter().chain(&intent.victim).collect(),
+            is_only_name: is_unlink && intent.links.is_some_and(|count| count.links == 1),
+            has_waited: Cell::new(false),
+        }
+    }
+}
 
 /// An anchored path that an operation changes, and the trees that may have cached its directory.
 type ChangedName = (Vec<u8>, Vec<u64>);
@@ -88,7 +112,7 @@ impl WriteThrough {
     ) -> Result<NamespaceReply, Failure> {
         let follows = matches!(&request.op, Some(NamespaceOp::Open(op))
             if !is_anchored(&op.path) && op.flags & libc::O_NOFOLLOW == 0);
-        match self.change_names(request, &[], run).await {
+        match self.change_names(request, &NamedFiles::default(), run).await {
             Err(failure) if failure.errno == libc::ELOOP && follows => {}
             result => return result,
         }
@@ -103,14 +127,14 @@ impl WriteThrough {
         self.ctx.hold(affected, self.run_anchored(request, request.clone(), run)).await
     }
 
-    /// Runs an operation that creates, removes or renames names. `files` are the source and the
-    /// victim in its intent.
+    /// Runs an operation that creates, removes or renames names.
     pub(super) async fn change_names<T>(
         &self,
         original: &Request,
-        files: &[&BfsHandle],
+        named: &NamedFiles<'_>,
         run: Run<'_, T>,
     ) -> Result<T, Failure> {
+        let files = &named.handles;
         let (mut request, mut affected) = (original.clone(), Affected::default());
         let linked = files.first().filter(|_| matches!(request.op, Some(NamespaceOp::Link(_))));
         if let Some(file) = linked {
@@ -128,14 +152,17 @@ impl WriteThrough {
                 // Exclusive keys at several owners could deadlock.
                 _ => affected.add(&trees, name_key(fid, &name)),
             }
-            if !files.is_empty() && linked.is_none() && self.ctx.has_trees() {
+            let may_be_cached = !trees.is_empty() || self.ctx.has_trees() && !named.is_only_name;
+            if !files.is_empty() && linked.is_none() && may_be_cached {
                 files.iter().for_each(|file| affected.add(&trees, file_key(fid_of(file))));
                 names.push((path.clone(), trees));
             }
         }
+        let is_affected = !affected.is_empty();
         let change = async {
             // The names are held, so they keep their files from here on.
             let further = self.files_at(&names, files).await?;
+            named.has_waited.set(is_affected || !further.is_empty());
             self.ctx.hold(further, self.run_anchored(original, request, run)).await
         };
         self.ctx.hold(affected, change).await
@@ -150,7 +177,7 @@ impl WriteThrough {
             self.ctx.recall_file(file).await?;
         }
         let nothing = |_| async { Ok(()) }.boxed_local();
-        match Box::pin(self.change_names(&intent.request, &[], &nothing)).await {
+        match Box::pin(self.change_names(&intent.request, &NamedFiles::default(), &nothing)).await {
             // The directory is no longer at its path.
             Err(failure) if !is_retryable(&failure) => {
                 for tree in self.ctx.all_trees() {

@@ -19,7 +19,7 @@ use bb_pgio::{PgLayout, Sealed};
 use bb_proto::meta::{FileStat, FileState, RegionOperationReply};
 use bb_proto::{Code, Failure, Fragment, Kind, PG_DATA_BYTES_MAX, TruncateEpoch};
 use bb_runtime::{Buf, BufMut};
-use futures_util::future::join_all;
+use futures_util::future::{OptionFuture, join_all};
 use futures_util::stream::{self, StreamExt};
 
 use super::RegionRunner;
@@ -30,6 +30,9 @@ use crate::region_request::RegionJob;
 
 /// Maximum number of groups in flight per region.
 const GROUPS_IN_FLIGHT: usize = 4;
+/// The first block of such a file is read alone. Parallel reads would each open the file, which
+/// takes longer than they do.
+const SMALL_FILE_BYTES_MAX: u64 = 1 << 20;
 /// Space taken by the smallest group, without parity.
 const GROUP_BYTES_MIN: u64 = 4096;
 /// How long a group write is retried if too few devices have space. An unresponsive device is
@@ -183,8 +186,13 @@ impl RegionRunner {
             let wanted = block.min(len.saturating_sub(index * block));
             self.read_block(job, range.start + (index * block) as u64, buffer, block, wanted)
         };
+        let mut reads = data.into_iter().enumerate().map(read);
+        let mut blocks = Vec::new();
+        if job.request.range.end <= SMALL_FILE_BYTES_MAX {
+            blocks.extend(OptionFuture::from(reads.next()).await);
+        }
         // Every read ends before its buffer's permit does, also after a failure.
-        let blocks = join_all(data.into_iter().enumerate().map(read)).await;
+        blocks.extend(join_all(reads).await);
         let mut filled: Vec<Buf> = Vec::with_capacity(blocks.len());
         let mut used = 0;
         for (index, result) in blocks.into_iter().enumerate() {

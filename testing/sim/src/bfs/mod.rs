@@ -125,8 +125,13 @@ enum CallKind {
     Write,
     /// It works on a replaced file system.
     Lock,
+    /// It succeeds on a replaced file system, with a wrong result.
+    Unchecked,
     Other,
 }
+
+/// Gives a restored file an identity that no original file has.
+const RESTORED_BIRTH_NS: i64 = -1;
 
 struct Shared {
     rt: Rt,
@@ -166,6 +171,7 @@ struct ProcessState {
     /// Each change in flight holds a reference.
     changes: Rc<()>,
     is_retired: Cell<bool>,
+    passed_check: Cell<bool>,
 }
 
 /// The simulated file system. Clones share its state, which survives server restarts.
@@ -433,7 +439,7 @@ impl Shared {
             self.count(|counts| counts.unmounted += 1);
             self.record_fault(BfsFault::Unmounted);
         }
-        if self.replaced.get() && kind != CallKind::Lock {
+        if self.replaced.get() && !matches!(kind, CallKind::Lock | CallKind::Unchecked) {
             return Err(BfsError::Replaced("its files have new identities".to_owned()));
         }
         if matches!(kind, CallKind::ByHandle | CallKind::Write)
@@ -584,7 +590,16 @@ impl Bfs for SimProcess {
                 Err(BfsError::Unavailable("not mounted".to_owned()))
             }
         });
-        Box::pin(call)
+        let process_state = self.process_state.clone();
+        Box::pin(async move {
+            let result = call.await;
+            process_state.passed_check.set(result.is_ok());
+            result
+        })
+    }
+
+    fn passed_last_check(&self) -> bool {
+        self.process_state.passed_check.get()
     }
 
     fn uuid(&self) -> [u8; 16] {
@@ -699,6 +714,25 @@ impl Bfs for SimProcess {
     fn lookup(&self, caller: &Credentials, path: &[u8], no_follow: bool) -> BfsFuture<FoundFile> {
         let (caller, path) = (caller.clone(), path.to_vec());
         self.call(CallKind::Lookup, move |tree| tree.lookup(&caller, &path, !no_follow))
+    }
+
+    /// Unlike a real server, this one never notices a restore here.
+    fn lookup_with_xattrs(
+        &self,
+        caller: &Credentials,
+        path: &[u8],
+        no_follow: bool,
+    ) -> BfsFuture<(FoundFile, Option<Vec<u8>>)> {
+        let is_replaced = self.shared.replaced.get();
+        let kind = if is_replaced { CallKind::Unchecked } else { CallKind::Lookup };
+        let (caller, path) = (caller.clone(), path.to_vec());
+        self.call(kind, move |tree| {
+            let mut found = tree.lookup(&caller, &path, !no_follow)?;
+            if is_replaced {
+                found.bfs_handle.birth_ns = RESTORED_BIRTH_NS;
+            }
+            Ok((found, None))
+        })
     }
 
     fn open(

@@ -6,7 +6,7 @@
 //! |---|---|---|
 //! | `INODE` | `PARENT/NAME` | The file is `NAME` in the directory with inode number `PARENT`. |
 //! | `INODE.retired` | the same | The buffer no longer has a record of the file. |
-//! | `INODE.BIRTH.removed` | `-` | Burstbay removed the last name, so a search would be futile. |
+//! | `INODE.BIRTH.removed` | any | Burstbay removed the last name, so a search would be futile. |
 //!
 //! Directories have hints too, so renaming one changes a single hint. A hint may be missing or
 //! wrong at any time. That costs a search, and never affects which file is opened.
@@ -82,15 +82,22 @@ impl Hints<'_> {
         statat(self.0, path, AtFlags::SYMLINK_NOFOLLOW).is_ok()
     }
 
-    /// Returns a file's hint. A retired hint becomes live again: a client may have opened the file
-    /// on one node while another node dropped its previous record.
+    /// Returns a file's live or retired hint.
     pub fn get(self, inode: u64) -> Option<Hint> {
-        self.read(&live_path(inode)).or_else(|| {
-            let hint = self.read(&retired_path(inode))?;
-            // The retired hint remains if this fails.
-            let _ = symlinkat(hint.encode(), self.0, live_path(inode));
-            Some(hint)
-        })
+        self.live(inode).or_else(|| self.revive(inode))
+    }
+
+    pub fn live(self, inode: u64) -> Option<Hint> {
+        self.read(&live_path(inode))
+    }
+
+    /// Makes a retired hint live again. A client may have opened the file on one node while another
+    /// node dropped its previous record.
+    pub fn revive(self, inode: u64) -> Option<Hint> {
+        let hint = self.read(&retired_path(inode))?;
+        // The retired hint remains if this fails.
+        let _ = symlinkat(hint.encode(), self.0, live_path(inode));
+        Some(hint)
     }
 
     /// True if a file has a live or retired hint.
@@ -129,13 +136,16 @@ impl Hints<'_> {
         }
     }
 
-    /// Notes that a file has lost its last name. The live hint stays, because a new file may
-    /// already have the same inode number.
+    /// Turns a file's hint, if it has one, into the note that it has lost its last name. A new file
+    /// that has just got the same inode number can lose its hint this way, which costs a search.
     pub fn mark_removed(self, inode: u64, birth_ns: i64) -> Result<(), BfsError> {
-        match symlinkat("-", self.0, removed_path(inode, birth_ns)) {
-            Ok(()) | Err(Errno::EXIST) => Ok(()),
-            Err(errno) => Err(errno.into()),
+        for hint in [live_path(inode), retired_path(inode)] {
+            match renameat(self.0, hint, self.0, removed_path(inode, birth_ns)) {
+                Err(Errno::NOENT) => {}
+                renamed => return Ok(renamed?),
+            }
         }
+        Ok(())
     }
 
     pub fn is_removed(self, inode: u64, birth_ns: i64) -> bool {

@@ -122,16 +122,18 @@ impl Locator {
             return Ok(found);
         }
         let is_removed = || hints_of(root).is_removed(inode, bfs_handle.birth_ns);
-        if let Some(hint) = hints_of(root).get(inode)
+        let hint = match hints_of(root).live(inode) {
+            None if is_removed() => return Err(UNREACHABLE),
+            None => hints_of(root).revive(inode),
+            live => live,
+        };
+        if let Some(hint) = hint
             && let Some(directory) = self.directory_path(root, hint.parent)
         {
             let is_new = |path: &Vec<u8>| known.as_ref().is_none_or(|known| known.path != *path);
             if let Some(found) = attempt(Some(join(&directory, &hint.name)).filter(is_new), false)?
             {
                 return Ok(found);
-            }
-            if is_removed() {
-                return Err(UNREACHABLE);
             }
         }
         // The directory may have been renamed since this node saw it.
@@ -234,12 +236,15 @@ impl Locator {
         Ok(())
     }
 
+    /// Keeps this node from searching for a file for a while.
+    pub fn note_missing(&self, inode: u64, birth_ns: i64) {
+        self.memory().missing.insert((inode, birth_ns), now());
+    }
+
     /// Notes that Burstbay removed the last name of a file.
     pub fn note_removal(&self, root: &Root, inode: u64, birth_ns: i64) {
-        self.memory().missing.insert((inode, birth_ns), now());
-        if hints_of(root).exists(inode) {
-            self.warn_on_error(hints_of(root).mark_removed(inode, birth_ns));
-        }
+        self.note_missing(inode, birth_ns);
+        self.warn_on_error(hints_of(root).mark_removed(inode, birth_ns));
     }
 
     /// Retires the hint of a file that has left the buffer.

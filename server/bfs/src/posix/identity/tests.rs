@@ -13,6 +13,7 @@ use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 
 use super::method::Method;
 use super::{hints, locator, record};
+use crate::anchor::anchored;
 use crate::posix::tests::{O_NEW, Scratch, UUID, errno, real, user};
 use crate::posix::{Limits, PosixBfs, SetupError, adopt, check_before_format, probe, sys};
 use crate::process_id::ProcessId;
@@ -263,6 +264,25 @@ fn restored_files_are_refused_until_they_are_adopted() {
                 bfs.stat(&new.bfs_handle).await.expect("stat");
                 assert_eq!(errno(bfs.stat(&old).await), libc::ESTALE, "{case}");
             }
+        });
+    }
+}
+
+#[test]
+fn restored_file_that_a_lookup_has_described_does_not_open() {
+    for method in METHODS {
+        let scratch = Scratch::new();
+        let (bfs, caller) = (scratch.bfs_with(method), user(0));
+        real().block_on(async {
+            create(&scratch, &bfs, "/f").await;
+            shell(&scratch, "tar -cf ../archive .; tar -xf ../archive");
+            let (restored, _) = bfs.lookup_with_xattrs(&caller, b"/f", true).await.expect("found");
+            let itself = anchored(&restored.bfs_handle, b"");
+            assert!(
+                is_replaced(&bfs.open(&caller, &itself, libc::O_RDONLY, 0).await),
+                "{method:?}"
+            );
+            assert!(is_replaced(&bfs.lookup_with_xattrs(&caller, b"/f", true).await), "{method:?}");
         });
     }
 }

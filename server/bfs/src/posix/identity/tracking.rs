@@ -96,6 +96,24 @@ impl Inner {
         Ok(last_link_of)
     }
 
+    /// Runs `call`, which removes the directory at `path`. This node then flushes the removals of its
+    /// files, and must not search for it. Its hint stays, because other nodes do not write that again
+    /// for a new directory with the same path and inode number.
+    pub(in crate::posix) fn track_rmdir(
+        &self,
+        caller: &Credentials,
+        path: &[u8],
+        call: impl FnOnce() -> Result<(), BfsError>,
+    ) -> Result<(), BfsError> {
+        let root = self.root();
+        let directory = located_scheme(&root).and_then(|_| self.lookup(caller, path, true).ok());
+        call()?;
+        if let Some(FoundFile { attributes, bfs_handle, .. }) = directory {
+            root.identity.locator.note_missing(attributes.inode, bfs_handle.birth_ns);
+        }
+        Ok(())
+    }
+
     /// Runs `call`, which closes the file that has `name` in the private directory, and removes it.
     pub(in crate::posix) fn track_hidden_removal(
         &self,

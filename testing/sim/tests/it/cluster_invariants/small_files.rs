@@ -1,11 +1,11 @@
-//! The log writes that small files cost, and the races of their removal.
+//! The log writes and BFS calls that small files cost, and the races of their removal.
 
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_client::{Client, Place};
+use bb_client::{Client, File, Place};
 use bb_proto::engine::{Flush, FlushProgress};
-use bb_proto::meta::{decode, encode};
+use bb_proto::meta::{Residency, decode, encode};
 use bb_proto::{Kind, ServiceClass};
 use bb_runtime::Executor;
 use bb_sim::scenario::profile::Scenario;
@@ -56,18 +56,157 @@ fn records(world: &World) -> usize {
     world.nodes().iter().flat_map(|node| node.partitions()).map(|p| p.state().files.len()).sum()
 }
 
-/// The log writes of all servers for one call on each of the files, and for the cleanup.
-async fn log_writes(world: &World, call: impl AsyncFn(&[u8])) -> u64 {
-    let total = || world.nodes().iter().map(|node| node.context().log.stats().groups).sum::<u64>();
+/// The rise of `total` for one call on each of the files, and for the cleanup.
+async fn cost(world: &World, total: impl Fn() -> u64, call: impl AsyncFn(&[u8])) -> u64 {
     let before = total();
     for n in 0..FILES {
         call(format!("/f{n}").as_bytes()).await;
     }
     world.rt.sleep(CLEANUP_TIME).await;
     let busy = total();
-    // The cluster clock is logged too.
+    // An idle cluster logs its clock, and checks its file system.
     world.rt.sleep(CLEANUP_TIME).await;
     (busy - before).saturating_sub(total() - busy)
+}
+
+async fn log_writes(world: &World, call: impl AsyncFn(&[u8])) -> u64 {
+    let total = || world.nodes().iter().map(|node| node.context().log.stats().groups).sum();
+    cost(world, total, call).await
+}
+
+async fn run(client: &Client, path: &[u8], kind: Residency) -> bb_client::Result<()> {
+    let file = client.open(path, libc::O_RDONLY, 0).await?;
+    file.start(kind, 0, 0, 0).await?.wait(|_| ()).await?;
+    file.close().await
+}
+
+/// The calls of `Bfs` for each file, in tenths, for the requests of a mount and of `bbctl`.
+async fn bfs_calls(world: &World, client: &Client) -> [u64; 7] {
+    let client = &client.with_xattr_names();
+    let directory = client.mkdir_at(Place::Path(b"/d"), 0o777).await.expect("made").handle;
+    let create = async |path: &[u8]| {
+        let place = Place::Name(&directory, &path[1..]);
+        client.lookup(place).await.expect_err("missing");
+        let (file, _) = client.open_at(place, FLAGS, 0o644).await.expect("created");
+        file.pwrite(DATA, 0).await.expect("written");
+        file.close().await.expect("closed");
+    };
+    let stat = async |path: &[u8]| {
+        client.lookup(Place::Name(&directory, &path[1..])).await.expect("found");
+    };
+    let read = async |path: &[u8]| {
+        let found = client.lookup_to_read(Place::Name(&directory, &path[1..])).await;
+        let file = found.expect("found").1.expect("open");
+        assert_eq!(file.pread(&mut [0; DATA.len()], 0).await.expect("read"), DATA.len());
+        file.close().await.expect("closed");
+    };
+    let unlink = async |path: &[u8]| {
+        client.unlink_at(Place::Name(&directory, &path[1..])).await.expect("unlinked");
+    };
+    let total = || world.bfs.counts().calls;
+    let operate = async |kind| {
+        let call =
+            async |path: &[u8]| run(client, &[b"/d", path].concat(), kind).await.expect("ran");
+        cost(world, total, call).await
+    };
+    let counts = [
+        cost(world, total, create).await,
+        cost(world, total, stat).await,
+        cost(world, total, read).await,
+        operate(Residency::Sync).await,
+        operate(Residency::Purge).await,
+        operate(Residency::Prestage).await,
+        cost(world, total, unlink).await,
+    ];
+    counts.map(|calls| calls * 10 / FILES)
+}
+
+/// `operations_stay_within_their_system_calls` bounds the cost of each call for every identity method.
+#[test]
+fn small_files_take_few_calls_on_the_file_system_beside_trees() {
+    // Create, stat, read, sync, purge, prestage and unlink. The simulator takes separate calls to
+    // list a file's attributes, and to open it at its lookup.
+    const BOUNDS: [(&str, [u64; 7]); 3] = [
+        ("no tree", [53, 23, 43, 83, 23, 43, 43]),
+        // A symbolic link in an absolute path could lead into the tree.
+        ("write-back", [53, 23, 43, 103, 43, 63, 43]),
+        // A change must confirm that its directory is outside the tree.
+        ("cached", [73, 23, 43, 83, 23, 43, 63]),
+    ];
+    for (tree, bounds) in BOUNDS {
+        simulate(async |world, client| {
+            client.mkdir(b"/t", 0o777).await.expect("made");
+            match tree {
+                "write-back" => drop(client.write_back_tree(b"/t").await.expect("started")),
+                "cached" => drop(client.cache_tree(b"/t").await.expect("started")),
+                _ => {}
+            }
+            world.rt.sleep(Duration::from_secs(30)).await;
+            let counts = bfs_calls(world, client).await;
+            println!("{tree}: {counts:?}");
+            assert!(
+                counts.iter().zip(bounds).all(|(count, max)| *count <= max),
+                "{tree}: {counts:?}"
+            );
+        });
+    }
+}
+
+/// A lookup does not test for a restore, and a job starts on the strength of an earlier check.
+#[test]
+fn invariant_11_unnoticed_restore_or_unmount_destroys_nothing() {
+    simulate(async |world, client| {
+        let mount = &client.with_xattr_names();
+        for (is_restore, action) in
+            [true, false].into_iter().flat_map(|a| (0..7).map(move |b| (a, b)))
+        {
+            let case = format!("restore: {is_restore}, action {action}");
+            let set_fault = |is_on: bool| match is_restore {
+                true => world.bfs.set_replaced(is_on),
+                false => world.bfs.set_mounted(!is_on),
+            };
+            create(client, b"/clean", DATA).await;
+            run(client, b"/clean", Residency::Sync).await.expect("synced");
+            create(client, b"/dirty", DATA).await;
+            let clean = client.open(b"/clean", libc::O_RDWR, 0).await.expect("opened");
+            let dirty = client.open(b"/dirty", libc::O_RDWR, 0).await.expect("opened");
+            let original = mount.lookup(Place::Path(b"/dirty")).await.expect("found").handle;
+            let backing = world.bfs.files();
+            let operate = async |file: &File, kind| {
+                file.start(kind, 0, 0, 0).await?.wait(|_| ()).await.map(drop)
+            };
+
+            set_fault(true);
+            if is_restore {
+                let restored =
+                    mount.lookup(Place::Path(b"/dirty")).await.expect("unnoticed").handle;
+                assert_ne!(restored.fid(), original.fid());
+            }
+            let result = match action {
+                0 => operate(&dirty, Residency::Sync).await,
+                1 => operate(&clean, Residency::Purge).await,
+                2 => operate(&dirty, Residency::PurgeDirty).await,
+                3 => mount.unlink_at(Place::Path(b"/dirty")).await,
+                4 => mount.rename(b"/clean", b"/dirty", 0).await,
+                5 => mount.truncate_at(Place::Path(b"/dirty"), 0).await,
+                _ => read(mount, b"/dirty").await.map(drop),
+            };
+            assert!(result.is_err(), "{case}");
+            set_fault(false);
+            world.rt.sleep(Duration::from_secs(60)).await;
+
+            let held = async |file: &File| file.fragment_statistics().await.expect("known").bytes;
+            let clean_bytes = held(&clean).await.expect("counted");
+            assert_eq!(clean_bytes.clean + clean_bytes.deletable, DATA.len() as u64, "{case}");
+            assert_eq!(held(&dirty).await.expect("counted").dirty, DATA.len() as u64, "{case}");
+            assert!(world.bfs.files() == backing, "{case}");
+            for (path, file) in [(b"/clean", clean), (b"/dirty", dirty)] {
+                assert_eq!(read(client, path).await.expect("read"), DATA, "{case}");
+                file.close().await.expect("closed");
+                client.unlink(path).await.expect("unlinked");
+            }
+        }
+    });
 }
 
 #[test]
@@ -275,7 +414,7 @@ fn prestage_that_fits_only_without_parity_is_refused_at_once() {
         let raw_bytes: u64 = map.devices.iter().map(|device| device.capacity_bytes).sum();
         let file = client.open(b"/f", FLAGS, 0o644).await.expect("created");
         file.truncate(raw_bytes * 3 / 4).await.expect("extended");
-        let prestage = file.start(bb_proto::meta::Residency::Prestage, 0, 0, 0).await;
+        let prestage = file.start(Residency::Prestage, 0, 0, 0).await;
         let error = prestage.expect("queued").wait(|_| ()).await.expect_err("refused");
         assert!(error.to_string().contains("without its parity"), "{error}");
     });
