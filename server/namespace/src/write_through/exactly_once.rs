@@ -165,8 +165,12 @@ impl WriteThrough {
             return Ok(intent);
         }
         abort(partition, tenure, op_id).await?;
-        if changes_subdirectories(&intent.request, &found) && self.holds_directories() {
-            // The operation may have begun as the rename of a file, which takes no hold.
+        // The operation may have begun as the rename of a file, which takes no hold. A link does not
+        // hold the name of its source, and has recalled only the file that had it.
+        let is_link = matches!(intent.request.op, Some(NamespaceOp::Link(_)));
+        if changes_subdirectories(&intent.request, &found) && self.holds_directories()
+            || is_link && self.ctx.has_trees()
+        {
             return Err(Failure::new(Code::Busy, "the name has changed during the operation"));
         }
         self.log_intent(partition, tenure, op_id, intent.request, found).await

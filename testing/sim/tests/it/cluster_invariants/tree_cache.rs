@@ -1,11 +1,13 @@
 //! The client's side of invariant 21 (cached trees).
 
+use std::pin::pin;
 use std::time::Duration;
 
 use bb_client::{Client, File, Lock, LockOwner, Place, TreeCache};
 use bb_proto::lease::LEASE;
 use bb_proto::meta::Credentials;
 use bb_sim::world::World;
+use futures_util::future::select;
 
 use super::{FLAGS, bytes_of, client, in_cluster};
 
@@ -187,6 +189,31 @@ fn link_ends_although_its_source_is_removed_meanwhile() {
             let linked = futures_util::future::join(link, unlink).await.0.expect("the link ends");
             assert_eq!(linked.is_ok(), plain.stat(name.as_bytes()).await.is_ok());
         }
+    });
+}
+
+#[test]
+fn invariant_21_link_recalls_the_file_that_has_replaced_its_source() {
+    const SOURCE: &[u8] = b"/a/t/source";
+    in_tree(async |world, plain, unreachable| {
+        put(plain, SOURCE, b"old").await;
+        let reader = connect(world).await;
+        let _file = local_open(world, unreachable).await;
+        for machine in &world.machines {
+            world.net.partition(&"client2".into(), &machine.address);
+        }
+        let link = pin!(plain.link(Place::Path(SOURCE), Place::Path(b"/a/t/d/link")));
+        let replace = pin!(async {
+            world.rt.sleep(Duration::from_millis(50)).await;
+            world.bfs.external_remove(SOURCE).unwrap();
+            world.bfs.external_write(SOURCE, b"new").unwrap();
+            loop {
+                reader.stat(SOURCE).await.unwrap();
+                world.rt.sleep(Duration::from_millis(10)).await;
+            }
+        });
+        select(link, replace).await.factor_first().0.unwrap();
+        assert_eq!(reader.stat(SOURCE).await.unwrap().links, 2);
     });
 }
 
