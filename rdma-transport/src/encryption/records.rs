@@ -34,8 +34,10 @@ pub(crate) const RUN_BYTES: usize = 4 * CONTENT_BYTES_MAX;
 /// The capacity of a buffer for a sealed run. Only a run of many short records needs more.
 pub(crate) const SEALED_RUN_BYTES: usize = RUN_BYTES + 1024;
 
-const FORGED: LinkError = LinkError::Protocol("a TLS record was changed or replayed in transit");
-const UNEXPECTED: LinkError = LinkError::Protocol("the peer has violated the TLS protocol");
+pub(super) const FORGED: LinkError =
+    LinkError::Protocol("a TLS record was changed or replayed in transit");
+pub(super) const UNEXPECTED: LinkError =
+    LinkError::Protocol("the peer has violated the TLS protocol");
 
 /// Threads that can share the cipher's work.
 pub trait Workers {

@@ -19,6 +19,7 @@ use rustls::{Connection, DigitallySignedStruct, Error, KeyLog, SignatureScheme};
 
 use super::provider::provider;
 use super::records::{self, Opener, Sealer, Secret};
+use super::records::{FORGED, UNEXPECTED};
 use super::server_key::signing_key;
 use super::{ServerKey, Side, TlsSession};
 use crate::auth::ClusterKey;
@@ -193,8 +194,10 @@ impl Handshake {
             if read.map_err(|_| LinkError::Protocol("a TLS message is too long"))? == 0 {
                 return Err(LinkError::Closed);
             }
-            let processed = self.connection.process_new_packets();
-            processed.map_err(|_| LinkError::Protocol("the peer has violated the TLS protocol"))?;
+            self.connection.process_new_packets().map_err(|error| match error {
+                rustls::Error::DecryptError => FORGED,
+                _ => UNEXPECTED,
+            })?;
         }
         Ok(())
     }
