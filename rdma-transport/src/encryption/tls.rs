@@ -18,8 +18,7 @@ use rustls::sign::CertifiedKey;
 use rustls::{Connection, DigitallySignedStruct, Error, KeyLog, SignatureScheme};
 
 use super::provider::provider;
-use super::records::{self, Opener, Sealer, Secret};
-use super::records::{FORGED, UNEXPECTED};
+use super::records::{self, FORGED, Opener, Sealer, Secret, UNEXPECTED};
 use super::server_key::signing_key;
 use super::{ServerKey, Side, TlsSession};
 use crate::auth::ClusterKey;
@@ -195,7 +194,7 @@ impl Handshake {
                 return Err(LinkError::Closed);
             }
             self.connection.process_new_packets().map_err(|error| match error {
-                rustls::Error::DecryptError => FORGED,
+                Error::DecryptError => FORGED,
                 _ => UNEXPECTED,
             })?;
         }

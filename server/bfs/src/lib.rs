@@ -427,8 +427,8 @@ pub trait Bfs {
 
     /// Like [`Bfs::lookup`], plus the result of [`XattrCall::List`] if the same call provides it.
     ///
-    /// The result may only answer a client. After a restore in place, it describes the restored
-    /// files until the next [`Bfs::check`].
+    /// After a restore in place, it describes the restored files until the next [`Bfs::check`], so
+    /// nothing may be removed or dropped because of its result.
     fn lookup_with_xattrs(
         &self,
         caller: &Credentials,

@@ -221,7 +221,7 @@ impl PosixBfs {
         })
     }
 
-    /// Like [`Self::run_on_path`], for a lookup whose result only a client gets. A name that is
+    /// Like [`Self::run_on_path`], for a lookup that leads to no removal or drop. A name that is
     /// missing from an anchored directory needs no check, because that directory had its identity.
     fn answer_lookup<T: Send + 'static>(
         &self,

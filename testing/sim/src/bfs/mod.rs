@@ -725,7 +725,8 @@ impl Bfs for SimProcess {
     ) -> BfsFuture<(FoundFile, Option<Vec<u8>>)> {
         let is_replaced = self.shared.replaced.get();
         let kind = if is_replaced { CallKind::Unchecked } else { CallKind::Lookup };
-        let (caller, path) = (caller.clone(), path.to_vec());
+        let caller = caller.clone();
+        let path = path.to_vec();
         self.call(kind, move |tree| {
             let mut found = tree.lookup(&caller, &path, !no_follow)?;
             if is_replaced {

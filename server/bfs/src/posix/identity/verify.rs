@@ -106,7 +106,7 @@ impl RootIdentity {
     }
 
     /// True if the examined identity file is unchanged and has not lost its name. This costs the file
-    /// system one request, so it can follow every lookup.
+    /// system one request, so it can follow every open.
     pub fn is_untouched(&self) -> bool {
         self.examined().is_some_and(|examined| {
             let status = sys::status(examined.fd.as_fd(), c"");

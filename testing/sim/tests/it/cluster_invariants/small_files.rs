@@ -157,8 +157,9 @@ fn small_files_take_few_calls_on_the_file_system_beside_trees() {
 fn invariant_11_unnoticed_restore_or_unmount_destroys_nothing() {
     simulate(async |world, client| {
         let mount = &client.with_xattr_names();
-        for (is_restore, action) in
-            [true, false].into_iter().flat_map(|a| (0..7).map(move |b| (a, b)))
+        for (is_restore, action) in [true, false]
+            .into_iter()
+            .flat_map(|is_restore| (0..7).map(move |action| (is_restore, action)))
         {
             let case = format!("restore: {is_restore}, action {action}");
             let set_fault = |is_on: bool| match is_restore {
