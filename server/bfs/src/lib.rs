@@ -236,6 +236,9 @@ pub enum XattrCall {
 /// lock files and the hidden links of files that were unlinked while open.
 pub const PRIVATE_DIRECTORY: &str = ".burstbay";
 
+/// The interval at which a server calls [`Bfs::release_deleted`].
+pub const RELEASE_INTERVAL: Duration = Duration::from_secs(5);
+
 /// Starts the names that Burstbay keeps for itself in any directory.
 pub const HIDDEN_PREFIX: &str = ".burstbay-hidden.";
 

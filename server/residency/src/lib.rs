@@ -97,8 +97,6 @@ const POOL_DIVISOR: u64 = 8;
 const BUDGET_BYTES_MIN: u64 = 10 << 20;
 /// Interval between scans for intents of previous primaries.
 const INTENT_SCAN_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between scans for cached descriptors of files that were deleted out of band.
-const DELETED_SCAN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The residency operations of a node.
 pub struct ResidencyService {
@@ -229,7 +227,7 @@ impl ResidencyService {
         let (rt, bfs) = (self.ctx.rt.clone(), self.ctx.bfs.clone());
         self.ctx.rt.spawn(async move {
             loop {
-                rt.sleep(DELETED_SCAN_INTERVAL).await;
+                rt.sleep(bb_bfs::RELEASE_INTERVAL).await;
                 // If no thread is available, the next scan does it.
                 let _ = bfs.release_deleted().await;
             }

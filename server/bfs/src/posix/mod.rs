@@ -30,6 +30,7 @@ mod probe;
 mod recheck;
 mod resolve;
 mod root;
+mod silly_renames;
 mod single_user;
 mod stepwise;
 mod sys;
@@ -395,7 +396,7 @@ impl Inner {
         let held = self.root();
         let there = Root::open(&self.path, self.files_max);
         let mut there = there.map_err(|error| {
-            lost(format!("cannot open .burstbay there: {error}; check the mount"))
+            lost(format!("cannot open .burstbay there, so it may be unmounted: {error}"))
         })?;
         let use_other = !held.same_as(&there);
         let checked = if use_other { &there } else { &*held };

@@ -21,6 +21,7 @@ use super::identity::tracking::Victim;
 use super::lustre::WITHOUT_LAYOUT;
 use super::resolve::{c_path, is_internal, is_refused};
 use super::root::Root;
+use super::silly_renames::outwait_silly_renames;
 use super::{Inner, PosixBfs, sys};
 use crate::{BfsError, BfsFuture, DirPage, FoundFile, ReaderLookup, Times, anchor};
 
@@ -354,7 +355,7 @@ impl Inner {
             return Err(BfsError::Errno(libc::EAGAIN));
         }
         let hidden = self.rename_target(root, dir, victim.inode)?;
-        match remove(hidden.as_deref()) {
+        match outwait_silly_renames(root, dir, name, || remove(hidden.as_deref())) {
             // The kernel reports this only after it has checked the caller's permissions. XFS
             // reports `EEXIST` for a rename.
             Err(BfsError::Errno(libc::ENOTEMPTY | libc::EEXIST))

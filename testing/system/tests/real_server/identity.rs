@@ -145,6 +145,32 @@ fn real_fuse_files_keep_their_own_data_across_remounts() {
     assert!(!fuse.source().join("other1").exists());
 }
 
+/// The server that reads a file is often not the one that unlinks it.
+#[test]
+fn real_directory_is_removed_although_another_server_on_the_mount_has_read_its_files() {
+    let fuse = match Fuse::new(&[]) {
+        Ok(fuse) => fuse,
+        Err(why) => return not_run(&why),
+    };
+    shell(&fuse.source(), "mkdir d; for n in $(seq 16); do printf data >d/$n; done");
+    let servers = spec(vec![server(2, 64), server(2, 64), server(2, 64)]);
+    let cluster = TestCluster::started(ClusterSpec { bfs: Some(fuse.path()), ..servers });
+    cluster.wait_until_balanced(120).expect("each server is a primary");
+    let client = cluster.client(60);
+    for path in (1..=16).map(|n| format!("/d/{n}")) {
+        assert_eq!(read(&client, &path), b"data");
+        client.unlink(path.as_bytes()).expect("unlinks");
+    }
+    client.rmdir(b"/d").expect("removes the directory");
+    assert!(!fuse.source().join("d").exists());
+
+    // Another program's open file ends the wait with the usual error.
+    shell(&fuse.path(), "mkdir e; touch e/open");
+    let _open = fs::File::open(fuse.path().join("e/open")).expect("opens");
+    client.unlink(b"/e/open").expect("unlinks");
+    assert_eq!(client.rmdir(b"/e").expect_err("is not empty").errno(), libc::ENOTEMPTY);
+}
+
 #[test]
 fn real_fuse_cluster_of_an_earlier_release_is_refused_until_adopted() {
     let fuse = match Fuse::new(&[]) {
