@@ -220,13 +220,9 @@ check_inferno() {
 }
 
 # These test suites are run as tools, and are not linked.
-check_fsx() {
-    use_tool fsx "$FSX" fsx || build_tool fsx "$FSX"
-}
-
 check_suites() {
     use_tool pjdfstest "$PJDFSTEST" pjdfstest || build_tool pjdfstest "$PJDFSTEST"
-    check_fsx
+    use_tool fsx "$FSX" fsx || build_tool fsx "$FSX"
 }
 
 # Debian's package is unpacked and not installed, because it would start Prometheus.
@@ -302,7 +298,7 @@ needs_of_step() {
         seaweedfs) optional="$optional $CONDA_PACKAGES" ;;
         tests) need "$BUILD_PACKAGES" "nextest mpich" && optional="$optional $TEST_PACKAGES" ;;
         more-tests)
-            need "$BUILD_PACKAGES $TEST_PACKAGES shellcheck" "nextest cbindgen fsx promtool mpich"
+            need "$BUILD_PACKAGES $TEST_PACKAGES shellcheck" "nextest cbindgen promtool mpich"
             ;;
         long-tests) needs_of_step more-tests && need "$LONG_PACKAGES" suites ;;
         guest) need "$BUILD_PACKAGES $GUEST_PACKAGES munge libmunge2" ;;

@@ -191,7 +191,7 @@ fn mutants() -> Outcome {
     test.args(["test", "--locked", "--lib", "--features=mutants"]);
     test.args(packages.split(' ').map(|name| format!("--package=bb-{name}")));
     test.args(["--test=blockstore", "--test=it"]);
-    // The step long-tests has this one. Its 39 clusters, after all others, exhaust one process's memory.
+    // The step long-tests has these. Their clusters, after all others, exhaust one process's memory.
     let skipped = "--skip=invariant_32_rotations_with_many_seeds";
     start(test.args(["--", "mutant", "injected", "invariant_", skipped]))?;
     // Cargo has built the simulator for the tests of its package, with the mutants.

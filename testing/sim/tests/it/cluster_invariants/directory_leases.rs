@@ -2,6 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -196,24 +197,41 @@ fn rotate(seed: u64, faults: Faults) -> Result<u64, String> {
     })
 }
 
-fn check_rotations(seeds: std::ops::Range<u64>) {
+fn check_rotations(seeds: Range<u64>, faults: Faults) {
     for seed in seeds {
-        for faults in [Faults::None, Faults::Failovers, Faults::Hangs, Faults::Switches] {
-            let hits =
-                rotate(seed, faults).unwrap_or_else(|why| panic!("{seed} {faults:?}: {why}"));
-            assert!(hits > 100, "{seed} {faults:?}: only {hits} answers came from leases");
-        }
+        let hits = rotate(seed, faults).unwrap_or_else(|why| panic!("{seed} {faults:?}: {why}"));
+        assert!(hits > 100, "{seed} {faults:?}: only {hits} answers came from leases");
     }
 }
 
 #[test]
 fn invariant_32_no_host_finds_a_checkpoint_directory_after_its_rotation() {
-    check_rotations(0..1);
+    for faults in [Faults::None, Faults::Failovers, Faults::Hangs, Faults::Switches] {
+        check_rotations(0..1, faults);
+    }
+}
+
+/// A process does not get all of a cluster's memory back, so each kind of fault has its own test.
+const MANY_SEEDS: Range<u64> = 1..40;
+
+#[test]
+fn invariant_32_rotations_with_many_seeds_and_no_faults() {
+    check_rotations(MANY_SEEDS, Faults::None);
 }
 
 #[test]
-fn invariant_32_rotations_with_many_seeds() {
-    check_rotations(1..40);
+fn invariant_32_rotations_with_many_seeds_and_failovers() {
+    check_rotations(MANY_SEEDS, Faults::Failovers);
+}
+
+#[test]
+fn invariant_32_rotations_with_many_seeds_and_hangs() {
+    check_rotations(MANY_SEEDS, Faults::Hangs);
+}
+
+#[test]
+fn invariant_32_rotations_with_many_seeds_and_switches() {
+    check_rotations(MANY_SEEDS, Faults::Switches);
 }
 
 #[test]
