@@ -19,6 +19,7 @@ const WAIT_MAX: Duration = RELEASE_INTERVAL.saturating_mul(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Repeats `remove` while the directory `name` has only such names, up to a time limit.
+#[expect(clippy::disallowed_methods, reason = "the pool threads have no runtime")]
 pub(super) fn outwait_silly_renames(
     root: &Root,
     parent: &OwnedFd,

@@ -24,7 +24,6 @@ pub(super) mod verify;
 use std::time::Duration;
 
 use rustix::rand::{GetRandomFlags, getrandom};
-use rustix::time::{ClockId, clock_gettime};
 
 use crate::BfsError;
 
@@ -40,5 +39,5 @@ pub(super) fn random() -> Result<u64, BfsError> {
 
 /// Monotonic time. The pool threads have no `Rt`, and never run in the simulator.
 pub(super) fn now() -> Duration {
-    Duration::try_from(clock_gettime(ClockId::Monotonic)).unwrap_or_default()
+    super::sys::read_clock(libc::CLOCK_MONOTONIC)
 }
