@@ -579,9 +579,9 @@ pub trait Bfs {
     /// open. `path` is the link that is about to be removed. Succeeds if the hidden link exists.
     fn link_hidden(&self, bfs_handle: &BfsHandle, name: &str, path: &[u8]) -> BfsFuture<()>;
 
-    /// Looks up a hidden link by its name. Returns the file's link count, including the hidden
-    /// link, or `None` if the hidden link does not exist.
-    fn hidden_links(&self, name: &str) -> BfsFuture<Option<u32>>;
+    /// Looks up a hidden link by its name. Returns the file's attributes, whose link count includes
+    /// the hidden link, or `None` if that link does not exist.
+    fn hidden_file(&self, name: &str) -> BfsFuture<Option<Attributes>>;
 
     /// Removes a hidden link. Succeeds if it does not exist.
     fn remove_hidden(&self, name: &str) -> BfsFuture<()>;

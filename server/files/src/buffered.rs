@@ -104,7 +104,7 @@ impl FileService {
         };
         // A file keeps its hidden link until its last close, even if it has a name too.
         let is_hidden = record.rare().hidden
-            && bfs.hidden_links(&super::context::hidden_name(fid_of(&handle))).await?.is_some();
+            && bfs.hidden_file(&super::context::hidden_name(fid_of(&handle))).await?.is_some();
         let links = links.saturating_sub(is_hidden.into());
         if links == 0 {
             return Ok(Names::default());

@@ -134,11 +134,6 @@ impl Inner {
         local_name(&name).map(Some)
     }
 
-    /// See `Bfs::hidden_links`.
-    pub(super) fn hidden_links(&self, name: &str) -> Result<Option<u32>, BfsError> {
-        Ok(hidden_file(&self.root(), name)?.map(|file| file.links))
-    }
-
     /// False if the private directory has neither the link nor its first pointer, which is the
     /// last entry to be removed.
     pub(super) fn may_have_hidden(&self, name: &str) -> Result<bool, BfsError> {
@@ -227,7 +222,7 @@ fn move_local_name(root: &Root, name: &str, from: &OwnedFd, to: &OwnedFd) -> Res
 }
 
 /// The attributes of the file that has the hidden name `name`, in either place.
-fn hidden_file(root: &Root, name: &str) -> Result<Option<Attributes>, BfsError> {
+pub(super) fn hidden_file(root: &Root, name: &str) -> Result<Option<Attributes>, BfsError> {
     match sys::status(root.private.as_fd(), &private_name(name)?) {
         Ok(status) if status.is(libc::S_IFLNK) => {}
         Ok(status) => return Ok(Some(status.attributes)),

@@ -818,17 +818,17 @@ impl Bfs for PosixBfs {
         self.change(&self.names, move |inner| inner.link_hidden(&bfs_handle, &name, &path))
     }
 
-    fn hidden_links(&self, name: &str) -> BfsFuture<Option<u32>> {
+    fn hidden_file(&self, name: &str) -> BfsFuture<Option<Attributes>> {
         let name = name.to_owned();
         self.run(&self.names, move |inner| {
             inner.refresh_hidden_names();
             let root = inner.root();
-            let links = inner.hidden_links(&name)?;
+            let file = hidden::hidden_file(&root, &name)?;
             // Data is dropped only for a hidden link that exists, and most files have none.
-            if links.is_some() {
+            if file.is_some() {
                 inner.verify(&root)?;
             }
-            Ok(links)
+            Ok(file)
         })
     }
 

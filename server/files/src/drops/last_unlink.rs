@@ -107,8 +107,8 @@ impl Drops {
                 Ok(_) => {}
             }
         }
-        let links = confirmed(bfs, bfs.hidden_links(&hidden_name(fid)).await).await;
-        match links.map_err(|error| to_failure(&error))? {
+        let hidden = confirmed(bfs, bfs.hidden_file(&hidden_name(fid)).await).await;
+        match hidden.map_err(|error| to_failure(&error))?.map(|file| file.links) {
             Some(1) => Ok(Links::OnlyHidden),
             Some(_) => Ok(Links::HiddenAndOther),
             // Another file system would lack the hidden link too.

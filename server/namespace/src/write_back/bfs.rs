@@ -248,7 +248,7 @@ impl Bfs for TreeBfs {
             -> BfsFuture<()>;
         statvfs() -> BfsFuture<Space>;
         link_hidden(handle: &BfsHandle, name: &str, path: &[u8]) -> BfsFuture<()>;
-        hidden_links(name: &str) -> BfsFuture<Option<u32>>;
+        hidden_file(name: &str) -> BfsFuture<Option<Attributes>>;
         remove_hidden(name: &str) -> BfsFuture<()>;
         release_deleted() -> BfsFuture<()>;
         fsync_name(handle: &BfsHandle) -> BfsFuture<()>;

@@ -17,6 +17,7 @@ use futures_util::stream::{self, StreamExt};
 use prost::Message;
 
 use super::WriteThrough;
+use super::idempotent::with_links;
 use super::recheck::FoundAt;
 use crate::access::is_regular;
 
@@ -133,9 +134,11 @@ impl WriteThrough {
         let (mut attributes, is_open) = self.described_attributes(request, found, Some(at)).await?;
         // Only a handle reaches a file whose one link is the hidden one.
         if is_open && attributes.links == 1 && is_handle(path) {
-            let hidden = self.ctx.bfs.hidden_links(&hidden_name(fid_of(&found.bfs_handle)));
-            if self.access.check_result(hidden.await).await? == Some(1) {
-                attributes.links = 0;
+            let hidden = self.ctx.bfs.hidden_file(&hidden_name(fid_of(&found.bfs_handle)));
+            if let Some(file @ Attributes { links: 1, .. }) =
+                self.access.check_result(hidden.await).await?
+            {
+                attributes = with_links(attributes, &file, 0);
             }
         }
         Ok(self.entry_with(request, found, attributes, listed).await)

@@ -15,6 +15,12 @@ use super::WriteThrough;
 use super::recheck::FoundAt;
 use crate::access::{handle_without_rights, is_regular, unsupported_operation};
 
+/// Sets a link count that comes from a `later` call, together with the permissions of that moment.
+/// Otherwise a stat could show the effect of an unlink, but not that of the chmod before it.
+pub(super) const fn with_links(earlier: Attributes, later: &Attributes, links: u32) -> Attributes {
+    Attributes { links, mode: later.mode, uid: later.uid, gid: later.gid, ..earlier }
+}
+
 impl WriteThrough {
     /// Like [`Self::check_result`], for a call on a single path.
     pub(super) async fn check_path<T>(&self, result: Result<T, BfsError>) -> Result<T, Failure> {
@@ -218,13 +224,15 @@ impl WriteThrough {
     ) -> Result<Attributes, Failure> {
         let mut attributes = found.attributes;
         if is_regular(&attributes) && attributes.links > 1 {
-            let hidden = self.ctx.bfs.hidden_links(&hidden_name(fid_of(&found.bfs_handle))).await;
-            if let Some(links) = self.access.check_result(hidden).await? {
+            let hidden = self.ctx.bfs.hidden_file(&hidden_name(fid_of(&found.bfs_handle))).await;
+            if let Some(now) = self.access.check_result(hidden).await? {
                 // The name may have been removed since the lookup.
-                attributes.links = links.saturating_sub(1).max(1);
-            } else if let Ok(now) = self.ctx.bfs.stat(&found.bfs_handle).await {
+                attributes = with_links(attributes, &now, now.links.saturating_sub(1).max(1));
+            } else if let Ok(now) = self.ctx.bfs.stat(&found.bfs_handle).await
+                && now.links < attributes.links
+            {
                 // The lookup may have counted a hidden link that has just been removed.
-                attributes.links = attributes.links.min(now.links.max(1));
+                attributes = with_links(attributes, &now, now.links.max(1));
             }
         }
         Ok(attributes)
@@ -241,8 +249,10 @@ impl WriteThrough {
                 self.check_file(request, &proof.bfs_handle, &attributes, false).await.ok()?;
             self.apply_times(&mut attributes, reply.mtime_ns, reply.kept_ctime_ns);
         }
-        let hidden = bfs.hidden_links(&hidden_name(fid_of(&proof.bfs_handle))).await.ok()?;
-        attributes.links = hidden.map_or(attributes.links, |links| links.saturating_sub(1));
+        let hidden = bfs.hidden_file(&hidden_name(fid_of(&proof.bfs_handle))).await.ok()?;
+        if let Some(now) = hidden {
+            attributes = with_links(attributes, &now, now.links.saturating_sub(1));
+        }
         Some(attributes)
     }
 

@@ -64,9 +64,9 @@ impl WriteThrough {
         let handle = self.open_record(request, &found, Rights(0), (&[], 0), true).await?;
         let may_lack_name =
             op.is_temporary && [0, found.attributes.uid].contains(&request.credentials.uid);
-        let linked = match self.access.check_result(bfs.hidden_links(&hidden_name(fid)).await).await
+        let linked = match self.access.check_result(bfs.hidden_file(&hidden_name(fid)).await).await
         {
-            Ok(Some(1)) if !may_lack_name => {
+            Ok(Some(file)) if file.links == 1 && !may_lack_name => {
                 Err(Failure::errno(libc::ENOENT, "the file was deleted"))
             }
             Ok(_) => self.make(intent, &op.to, entry).await,

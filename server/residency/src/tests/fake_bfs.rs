@@ -244,7 +244,7 @@ impl Bfs for Mounted {
     fn statvfs(&self) -> BfsFuture<Space> {
         Self::unused()
     }
-    fn hidden_links(&self, _: &str) -> BfsFuture<Option<u32>> {
+    fn hidden_file(&self, _: &str) -> BfsFuture<Option<Attributes>> {
         Self::unused()
     }
     fn link_hidden(&self, _: &BfsHandle, _: &str, _: &[u8]) -> BfsFuture<()> {

@@ -936,7 +936,7 @@ impl Bfs for SimProcess {
         let (handle, name, path) = (handle.clone(), name.to_owned(), path.to_vec());
         let shared = self.shared.clone();
         self.change(CallKind::ByHandle, move |tree| {
-            if tree.personality.has_projects && tree.hidden_links(&name).is_none() {
+            if tree.personality.has_projects && tree.hidden_file(&name).is_none() {
                 // The link into the private directory fails with EXDEV. The fallback, a hidden name
                 // beside `path`, is made only while `path` still names the file.
                 tree.stat(&handle)?;
@@ -950,9 +950,9 @@ impl Bfs for SimProcess {
         })
     }
 
-    fn hidden_links(&self, name: &str) -> BfsFuture<Option<u32>> {
+    fn hidden_file(&self, name: &str) -> BfsFuture<Option<Attributes>> {
         let name = name.to_owned();
-        self.call(CallKind::Other, move |tree| Ok(tree.hidden_links(&name)))
+        self.call(CallKind::Other, move |tree| Ok(tree.hidden_file(&name)))
     }
 
     fn remove_hidden(&self, name: &str) -> BfsFuture<()> {

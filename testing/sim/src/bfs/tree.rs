@@ -633,8 +633,8 @@ impl Tree {
         Ok(())
     }
 
-    pub(super) fn hidden_links(&self, name: &str) -> Option<u32> {
-        self.hidden.get(name).map(|inode| self.inode(*inode).links)
+    pub(super) fn hidden_file(&self, name: &str) -> Option<Attributes> {
+        self.hidden.get(name).map(|inode| self.attributes(*inode))
     }
 
     pub(super) fn remove_hidden(&mut self, name: &str) {

@@ -27,6 +27,10 @@ fn with_project(test: impl FnOnce(&Fixture) + Send) {
     });
 }
 
+fn hidden_links(bfs: &Inner, name: &str) -> Result<Option<u32>, BfsError> {
+    Ok(crate::posix::hidden::hidden_file(&bfs.root(), name)?.map(|file| file.links))
+}
+
 impl Fixture {
     /// Creates a file, and unlinks it as if it were open.
     fn create_unlinked(&self, path: &str) -> BfsHandle {
@@ -46,11 +50,11 @@ impl Fixture {
     fn check_last_close(&self, file: &BfsHandle) {
         let other = Self::open(&self.top);
         assert_eq!(self.inner().stat(file).unwrap().links, 1);
-        assert_eq!(other.inner().hidden_links(NAME), Ok(Some(1)));
+        assert_eq!(hidden_links(other.inner(), NAME), Ok(Some(1)));
         for _attempt in 0..2 {
             other.inner().remove_hidden(NAME).unwrap();
         }
-        assert_eq!(other.inner().hidden_links(NAME), Ok(None));
+        assert_eq!(hidden_links(other.inner(), NAME), Ok(None));
         assert!(!self.inner().stat(file).is_ok_and(|file| file.links > 0));
         assert!(!self.direct_names(".burstbay").iter().any(|name| name.starts_with(NAME)));
     }
@@ -88,11 +92,11 @@ fn real_open_file_in_another_project_gets_an_invisible_local_name() {
         assert_eq!(errno(bfs.link_hidden(&other, NAME, b"/p/other")), libc::EEXIST);
         // A path that names another file by now gets no link.
         bfs.link_hidden(&other, "open.2", b"/p/link").unwrap();
-        assert_eq!(bfs.hidden_links("open.2"), Ok(None));
+        assert_eq!(hidden_links(bfs, "open.2"), Ok(None));
         // Another file under the local name is no evidence that this one has lost its last name.
         fs::write(fixture.path("p/.burstbay-hidden.open.2"), b"").unwrap();
         assert_eq!(errno(bfs.link_hidden(&other, "open.2", b"/p/other")), libc::EEXIST);
-        assert_eq!(bfs.hidden_links("open.2"), Ok(None));
+        assert_eq!(hidden_links(bfs, "open.2"), Ok(None));
         fs::rename(fixture.path("p/d"), fixture.path("p/renamed")).unwrap();
         fixture.check_last_close(&file);
     });

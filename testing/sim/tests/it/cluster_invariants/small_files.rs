@@ -8,6 +8,7 @@ use bb_proto::engine::{Flush, FlushProgress};
 use bb_proto::meta::{Residency, decode, encode};
 use bb_proto::{Kind, ServiceClass};
 use bb_runtime::Executor;
+use bb_sim::bfs::BfsFaults;
 use bb_sim::scenario::profile::Scenario;
 use bb_sim::world::{Machine, Setup, World};
 use bb_transport::Outgoing;
@@ -314,6 +315,39 @@ fn invariant_8_stat_or_open_that_races_with_a_removal_never_sees_an_empty_file()
                 assert!(seen == Ok(DATA.len() as u64) || seen == after, "round {round}: {seen:?}");
             }
             world.rt.sleep(late_max).await;
+        }
+    });
+}
+
+/// A stat of a file with several links takes their count from a later call than its lookup.
+#[test]
+fn stat_that_shows_an_unlink_also_shows_the_chmod_before_it() {
+    simulate(async |world, client| {
+        let reader = super::client(world).await;
+        let hang_max = Duration::from_millis(500);
+        for round in 0..20 {
+            create(client, b"/f", DATA).await;
+            client.link(Place::Path(b"/f"), Place::Path(b"/other")).await.expect("linked");
+            // An open file gets a hidden link.
+            let open = match round % 2 {
+                0 => Some(client.open(b"/f", libc::O_RDONLY, 0).await.expect("opened")),
+                _ => None,
+            };
+            world.bfs.set_faults(BfsFaults { hang_ppm: 500_000, hang_max, ..BfsFaults::default() });
+            let change = async {
+                world.rt.sleep(Duration::from_millis(50)).await;
+                world.bfs.set_faults(BfsFaults::default());
+                client.chmod(b"/f", 0o600).await.expect("changed");
+                client.unlink(b"/other").await.expect("unlinked");
+            };
+            for seen in join(join_all((0..6).map(|_| reader.client.stat(b"/f"))), change).await.0 {
+                let seen = seen.expect("found");
+                assert!(seen.links > 1 || seen.mode & 0o777 == 0o600, "round {round}: {seen:?}");
+            }
+            if let Some(file) = open {
+                file.close().await.expect("closed");
+            }
+            client.unlink(b"/f").await.expect("unlinked");
         }
     });
 }
