@@ -403,11 +403,3 @@ pub(super) fn try_lock(fd: BorrowedFd<'_>) -> Result<bool, BfsError> {
         Err(error) => Err(error),
     }
 }
-
-/// Reads a clock through glibc. rustix would use the kernel's vDSO, which valgrind unmaps.
-pub(super) fn read_clock(clock: libc::clockid_t) -> Duration {
-    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: `time` is valid for writing.
-    unsafe { libc::clock_gettime(clock, &raw mut time) };
-    Duration::new(time.tv_sec.try_into().unwrap_or(0), time.tv_nsec.try_into().unwrap_or(0))
-}

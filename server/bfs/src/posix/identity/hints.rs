@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use rustix::fs::{AtFlags, Mode, mkdirat, readlinkat, renameat, statat, symlinkat, unlinkat};
 use rustix::io::Errno;
+use rustix::time::{ClockId, clock_gettime};
 
 use super::{random, search};
 use crate::BfsError;
@@ -163,7 +164,7 @@ impl Hints<'_> {
             Some(inode) => live.push(inode),
             None => others.extend(CString::new(name)),
         })?;
-        let now = sys::read_clock(libc::CLOCK_REALTIME);
+        let now = Duration::try_from(clock_gettime(ClockId::Realtime)).unwrap_or_default();
         let limit_ns = i64::try_from(now.saturating_sub(retention).as_nanos()).unwrap_or(i64::MAX);
         for name in others {
             // Other nodes sweep too, so any entry may have disappeared.

@@ -24,6 +24,7 @@ pub(super) mod verify;
 use std::time::Duration;
 
 use rustix::rand::{GetRandomFlags, getrandom};
+use rustix::time::{ClockId, clock_gettime};
 
 use crate::BfsError;
 
@@ -39,5 +40,5 @@ pub(super) fn random() -> Result<u64, BfsError> {
 
 /// Monotonic time. The pool threads have no `Rt`, and never run in the simulator.
 pub(super) fn now() -> Duration {
-    super::sys::read_clock(libc::CLOCK_MONOTONIC)
+    Duration::try_from(clock_gettime(ClockId::Monotonic)).unwrap_or_default()
 }
