@@ -83,6 +83,6 @@ pub use residency::lost;
 pub use residency::operations::OperationListing;
 pub use residency::stranded::StrandedListing;
 pub use residency::unreachable::Unreachable;
-pub use tree_cache::{KernelAnswer, TreeCache};
+pub use tree_cache::{KernelAnswer, PageFiller, TreeCache};
 pub use waiting::{NOTICE_TARGET, notices_enabled};
 pub use write::packer;

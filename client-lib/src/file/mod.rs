@@ -405,9 +405,9 @@ impl File {
             return Ok(len);
         }
         if let Some(local) = &self.local
-            && Box::pin(local.successor()).await?.is_none()
+            && local.ordinary().is_none()
+            && let Some(len) = Box::pin(local.read(out, offset)).await?
         {
-            let len = local.read(out, offset)?;
             meter.inspect(|meter| meter.count_read(len));
             return Ok(len);
         }

@@ -40,6 +40,11 @@ impl<K: Ord + Clone, V> ClockMap<K, V> {
         Some(&slot.value)
     }
 
+    /// The entries with smaller keys, in descending order.
+    pub fn before(&self, key: &K) -> impl Iterator<Item = (&K, &V)> {
+        self.slots.range(..key).rev().map(|(key, slot)| (key, &slot.value))
+    }
+
     pub fn insert(&mut self, key: K, value: V, bytes: usize) {
         let replaced = self.slots.insert(key, Slot { value, bytes, was_used: true });
         self.bytes += bytes;

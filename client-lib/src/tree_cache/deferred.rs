@@ -1,5 +1,5 @@
 //! *Deferred creates*: under a directory's exclusive lease, a small file is created, written and
-//! closed with one request.
+//! closed with one request. That carries a tiny file's data, or refers to the blocks of a larger one.
 //!
 //! The open stays local. A close, an fsync or a write-back sends the file and leaves the open local.
 //! A recall, a larger write, any other call or a timer sends it and registers the open.
@@ -10,20 +10,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bb_erasure::crc32c;
-use bb_proto::Fid;
 use bb_proto::lease::{Answer, exclusive_key, file_key, name_key};
 use bb_proto::meta::{
     Attributes, Credentials, FileHandle, FoundEntry, NamespaceOp, NamespaceReply, OpAt,
 };
-use bb_proto::write_back::{DEFERRED_BYTES_MAX, FirstData, OpCreate, Spare, synthetic};
+use bb_proto::write_back::{
+    DEFERRED_BYTES_MAX, FIRST_DATA_BYTES_MAX, FirstData, FirstGroup, OpCreate, Spare, synthetic,
+};
+use bb_proto::{Capability, Fid, PgDescriptor, Writer};
 
-use super::State;
 use super::invariant::holds;
 use super::local_open::LocalOpen;
 use super::own_changes::OwnChange;
 use super::query::Resolver;
 use super::routes::Step;
 use super::store::{Cached, Key, Topic};
+use super::{State, TreeClient};
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::file::File;
@@ -34,6 +36,8 @@ use crate::namespace::{ReplyDetail, Tracking};
 const DELAY: Duration = Duration::from_millis(100);
 /// The same for a client that dies with its program, and so must send a log early.
 const LOG_DELAY: Duration = Duration::from_millis(30);
+/// A recall may be waiting for the create. After this time, the file is created without its blocks.
+const PUT_TIMEOUT: Duration = Duration::from_secs(1);
 /// An open with any other flag needs a server. `O_EXCL` does, because an expired lease would let two
 /// creators win.
 const LOCAL_FLAGS: i32 = libc::O_ACCMODE
@@ -47,7 +51,6 @@ const LOCAL_FLAGS: i32 = libc::O_ACCMODE
 
 /// The part of a local open that has made its file.
 pub struct Deferred {
-    step: Step,
     spare: Spare,
     mode: u32,
     /// The most bytes that the create can carry. It is 0 once the request is on its way.
@@ -91,7 +94,27 @@ impl State {
     }
 }
 
+impl TreeClient {
+    pub(super) fn note_put_right(&self, result: &Result<NamespaceReply>) {
+        let detail = result.as_ref().ok().and_then(|reply| reply.tree.as_ref());
+        if let Some(right) = detail.and_then(|detail| detail.put_right.as_ref()) {
+            self.put_right.set(Some(right.into()));
+        }
+    }
+
+    fn put_right(&self) -> Option<Capability> {
+        self.put_right.get().filter(|right| right.session == self.session.id())
+    }
+}
+
 impl Client {
+    /// The most bytes that the create of `file` can carry itself.
+    fn inline_room(&self, file: Fid) -> usize {
+        let inner = &self.inner;
+        let is_accepted = inner.groups.accepts_inline(inner.rpc.record_partition(file));
+        inner.options.inline_bytes_max.min(FIRST_DATA_BYTES_MAX) * usize::from(is_accepted)
+    }
+
     /// Opens a new file without a request, if its directory is leased and lacks the name.
     pub(super) async fn defer_create(
         &self,
@@ -138,9 +161,10 @@ impl Client {
         let pinned = state.remember(&self.credentials, &step, found.clone(), Vec::new());
         let id = state.add_use(inner.rt(), &step, found.handle.fid.into(), true);
         drop(state);
-        let home = inner.rpc.record_partition(found.handle.fid.into());
-        let room = inner.options.inline_bytes_max.min(DEFERRED_BYTES_MAX)
-            * usize::from(inner.groups.accepts_inline(home));
+        let room = match inner.trees.put_right() {
+            Some(_) => DEFERRED_BYTES_MAX,
+            None => self.inline_room(found.handle.fid.into()),
+        };
         let handle = FileHandle {
             capability: spare.capability.clone(),
             bfs_handle: Some(found.handle.bfs_handle.clone()),
@@ -151,7 +175,6 @@ impl Client {
             (Entry::new(self.for_caller(found)?), if base.is_none() { path } else { b"" });
         let mut file = File::unregistered(self, &handle, path, flags, entry.attributes);
         let deferred = Deferred {
-            step,
             spare,
             mode,
             room: room.into(),
@@ -159,7 +182,7 @@ impl Client {
             failure: OnceCell::new(),
         };
         let local =
-            LocalOpen::new(&file, (cache, tree, id), entry.handle.clone(), pinned, Some(deferred));
+            LocalOpen::new(&file, (cache, step, id), entry.handle.clone(), pinned, Some(deferred));
         let (waiting, rt) = (Rc::downgrade(&local), inner.rt().clone());
         let delay = if inner.writer.outlives_programs() { DELAY } else { LOG_DELAY };
         inner.rt().spawn(async move {
@@ -200,21 +223,27 @@ impl LocalOpen {
             datas.iter().map(|it| it.len()).sum::<usize>(),
         );
         let (mut state, now) = (self.cache.lock(), self.client.inner.rt().now());
-        let is_valid =
-            state.leases.by_tree().get(&self.tree).is_some_and(|lease| lease.covers(&old, now));
+        let is_valid = state
+            .leases
+            .by_tree()
+            .get(&self.step.tree)
+            .is_some_and(|lease| lease.covers(&old, now));
         let Some(mut entry) = old.answer.entry.clone().filter(|_| is_valid) else { return false };
         if start > old.data.len() || start + len > deferred.room.get() {
             return false;
         }
-        let rest = old.data.get(start + len..).unwrap_or_default();
-        let data = [&old.data[..start], &datas.concat(), rest].concat();
+        self.pinned.take();
+        let mut data = Arc::try_unwrap(old).map_or_else(|old| old.data.clone(), |old| old.data);
+        let rest = data.split_off(data.len().min(start + len));
+        data.truncate(start);
+        datas.iter().chain([&&rest[..]]).for_each(|part| data.extend_from_slice(part));
         let (attributes, now_ns) = (&mut entry.attributes, self.client.inner.rt().wall().0);
         (attributes.size, attributes.mtime_ns, attributes.ctime_ns) =
             (data.len() as u64, now_ns, now_ns);
         attributes.blocks = attributes.size.div_ceil(4096) * 8;
         self.pinned.replace(Some(state.remember(
             &self.client.credentials,
-            &deferred.step,
+            &self.step,
             entry,
             data,
         )));
@@ -244,8 +273,17 @@ impl LocalOpen {
         self.check()
     }
 
+    /// Writes the blocks of a file that is too large for its create. Without them, the data follows
+    /// the create as an ordinary write, which reports any error.
+    async fn put(&self, data: &[u8]) -> Option<PgDescriptor> {
+        let inner = &self.client.inner;
+        let (right, home) =
+            (inner.trees.put_right()?, inner.rpc.record_partition(self.handle.fid()));
+        inner.rt().timeout(PUT_TIMEOUT, inner.groups.put_whole(&right, home, data)).await.ok()?
+    }
+
     async fn send(&self, deferred: &Deferred, closes: bool) -> Result<()> {
-        let (Deferred { step, spare, mode, .. }, client) = (deferred, &self.client);
+        let (Deferred { spare, mode, .. }, Self { client, step, .. }) = (deferred, self);
         let (inner, pinned) = (&client.inner, self.pinned.borrow().clone());
         let pinned = pinned.ok_or_else(|| Error::errno_of(libc::EBADF, ""))?;
         let size = pinned.answer.entry.as_ref().map(|entry| entry.attributes.size);
@@ -256,41 +294,57 @@ impl LocalOpen {
             return Err(Error::errno_of(libc::EIO, "internal error in a deferred create"));
         }
         let mtime_ns = pinned.answer.entry.as_ref().map_or(0, |entry| entry.attributes.mtime_ns);
+        let is_inline = len <= client.inline_room(self.handle.fid());
+        let blocks = if is_inline { None } else { Box::pin(self.put(&pinned.data)).await };
         // A new session needs a new id for the group.
         let op = || {
-            let pg = inner.session.next_pg_id(inner.rpc.record_partition(self.handle.fid()));
-            let (bytes, crc) = (pinned.data.clone(), crc32c(&pinned.data));
-            let data = FirstData { bytes, crc, mtime_ns, slot: pg.slot.0, sequence: pg.sequence };
+            let data = (is_inline && len > 0).then(|| {
+                let pg = inner.session.next_pg_id(inner.rpc.record_partition(self.handle.fid()));
+                let (bytes, crc) = (pinned.data.clone(), crc32c(&pinned.data));
+                FirstData { bytes, crc, mtime_ns, slot: pg.slot.0, sequence: pg.sequence }
+            });
+            let own_blocks = blocks.as_ref().filter(|it| it.pg.session == inner.session.id());
+            let group = own_blocks.zip(u32::try_from(len).ok()).map(|(blocks, len)| {
+                let mut descriptor = Writer::default();
+                blocks.encode(&mut descriptor);
+                FirstGroup { descriptor: descriptor.finish(), len, mtime_ns, closes }
+            });
             let create = OpCreate {
                 path: step.name.clone(),
                 access: self.flags & libc::O_ACCMODE,
                 mode: *mode,
                 spare: spare.clone(),
-                data: Some(data).filter(|data| !data.bytes.is_empty()),
-                closes,
+                data,
+                closes: closes && is_inline,
+                group,
             };
             let (base, op) =
                 (step.directory.as_deref().cloned(), Some(NamespaceOp::Create(Box::new(create))));
             NamespaceOp::At(Box::new(OpAt { base, to_base: None, op }))
         };
-        let change =
-            OwnChange::begin(&self.cache, self.tree, keys(step, self.handle.fid())[..2].to_vec());
+        let change = OwnChange::begin(
+            &self.cache,
+            self.step.tree,
+            keys(step, self.handle.fid())[..2].to_vec(),
+        );
         let tracking = Tracking { holder: self.cache.lock().id, ..Tracking::default() };
         let result = inner
             .files
             .send_with(&client.credentials, &op, ReplyDetail::EntryAndXattrNames, tracking)
             .await;
-        let is_written =
-            |reply: &NamespaceReply| reply.tree.as_ref().is_some_and(|it| it.is_written);
+        inner.trees.note_put_right(&result);
+        let is_written = |reply: &NamespaceReply| {
+            reply.tree.as_ref().is_some_and(|it| it.is_written && (is_inline || it.has_group))
+        };
         let partitions = inner.rpc.map().partition_count();
         let kept = change.end(&result, |state, reply, is_alone| {
-            state.note_detail(self.tree, step.directory_fid(), reply, partitions);
+            state.note_detail(self.step.tree, step.directory_fid(), reply, partitions);
             let mut entry =
                 *reply.entry.clone().filter(|_| closes && is_written(reply) && is_alone)?;
             // The cache keeps the cluster's ids.
             let own = pinned.answer.entry.as_ref()?.attributes;
             (entry.attributes.uid, entry.attributes.gid) = (own.uid, own.gid);
-            state.exclusive(self.tree).uses.get_mut(&self.id)?.is_uncreated = false;
+            state.exclusive(self.step.tree).uses.get_mut(&self.id)?.is_uncreated = false;
             Some(state.remember(&client.credentials, step, entry, pinned.data.clone()))
         });
         let reply = result?;

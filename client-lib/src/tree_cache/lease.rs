@@ -9,6 +9,7 @@ use bb_runtime::Instant;
 use futures_channel::oneshot;
 
 use super::exclusive::{Directory, Exclusive};
+use super::pages::Pages;
 use super::store::Cached;
 
 /// How long the kernel may keep an answer. A recall cannot take it back: that needs the directory's
@@ -55,6 +56,8 @@ pub struct Lease {
     log: RecallLog,
     /// Only a write-back tree uses this.
     pub exclusive: Exclusive,
+    /// Only a cached tree uses this.
+    pub pages: Pages,
     /// The id in the watches, while a task sends them.
     pub holder: Option<u64>,
     /// Makes the id of each lease differ from the last.
@@ -101,7 +104,11 @@ impl Lease {
             // The servers may have restarted with another key.
             self.exclusive.forget_spares();
         }
+        let before = self.version();
         self.log.apply(&reply.recalls);
+        if !self.log.is_current(before, &[]) {
+            self.pages = Pages::default();
+        }
         self.expires = sent_at + Duration::from_millis(reply.lease_ms.into()).min(LEASE);
         if self.waiters.take().is_none() && has_recalls {
             self.lends_from = now + KERNEL_PAUSE;

@@ -1,4 +1,4 @@
-//! *Local opens*: opens of which no server knows. They read a cached file, or have made a new one.
+//! *Local opens*: opens of which no server knows. They read a small file, or have made a new one.
 //!
 //! A local open is *registered* before its recall is acknowledged, when the lease ends, and for a
 //! call that needs a server. The client then opens the file in the ordinary way, and passes all
@@ -8,6 +8,7 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
+use bb_mutants::Mutant;
 use bb_proto::Fid;
 use bb_proto::accounting::Call;
 use bb_proto::lease::{CONTENTS_BYTES_MAX, file_key, listing_key, name_key};
@@ -73,18 +74,22 @@ impl LocalOpens {
 pub(crate) struct LocalOpen {
     pub(super) client: Client,
     pub(super) cache: TreeCache,
-    pub(super) tree: u64,
+    /// The name under which the file was found or made.
+    pub(super) step: Step,
     /// Its key among the cache's [uses](super::exclusive::Exclusive::uses).
     pub(super) id: u64,
     pub(super) flags: i32,
     pub(super) handle: Handle,
     pub(super) identity: FileIdentity,
-    /// The contents, until the open is registered or closed.
+    /// The answer that has permitted the open, until that is registered or closed. It has the contents
+    /// once a read has needed them.
     pub(super) pinned: RefCell<Option<Arc<Cached>>>,
     pub(super) deferred: Option<Deferred>,
     /// The ordinary open, or `None` if the file was deleted while this client was unreachable.
     registered: OnceCell<Option<File>>,
     turn: Semaphore,
+    /// Admits one fetch of the contents.
+    pub(super) loading: Semaphore,
     /// It only has the open's page cache.
     inode: Rc<Inode>,
     /// True if that cache may have pages or a size from the contents.
@@ -120,7 +125,7 @@ impl Drop for LocalOpen {
 impl LocalOpen {
     pub(super) fn new(
         file: &File,
-        (cache, tree, id): (TreeCache, u64, u64),
+        (cache, step, id): (TreeCache, Step, u64),
         handle: Handle,
         pinned: Arc<Cached>,
         deferred: Option<Deferred>,
@@ -128,7 +133,7 @@ impl LocalOpen {
         let local = Rc::new(Self {
             client: file.client.clone(),
             cache,
-            tree,
+            step,
             id,
             flags: file.flags() & libc::O_ACCMODE,
             handle,
@@ -137,6 +142,7 @@ impl LocalOpen {
             deferred,
             registered: OnceCell::new(),
             turn: Semaphore::new(1),
+            loading: Semaphore::new(1),
             inode: file.inode.clone(),
             has_pages: Cell::new(false),
         });
@@ -145,7 +151,7 @@ impl LocalOpen {
     }
 
     pub(super) fn end_use(&self) {
-        if let Some(lease) = self.cache.lock().leases.get_mut(self.tree) {
+        if let Some(lease) = self.cache.lock().leases.get_mut(self.step.tree) {
             lease.exclusive.uses.remove(&self.id);
         }
     }
@@ -156,7 +162,7 @@ impl LocalOpen {
 
     pub(super) fn is_valid(&self) -> bool {
         let (state, pinned) = (self.cache.lock(), self.pinned.borrow());
-        let both = state.leases.by_tree().get(&self.tree).zip(pinned.as_ref());
+        let both = state.leases.by_tree().get(&self.step.tree).zip(pinned.as_ref());
         both.is_some_and(|(lease, cached)| lease.covers(cached, self.client.inner.rt().now()))
     }
 
@@ -274,20 +280,9 @@ impl LocalOpen {
         Ok(())
     }
 
-    /// Reads the cached contents, after [`Self::successor`] has returned none.
-    pub fn read(&self, out: &mut [u8], offset: u64) -> Result<usize> {
-        let pinned = self.pinned.borrow();
-        let cached = pinned.as_ref().ok_or_else(|| Error::errno_of(libc::EBADF, ""))?;
-        let rest = usize::try_from(offset).ok().and_then(|offset| cached.data.get(offset..));
-        let rest = rest.unwrap_or_default();
-        let len = rest.len().min(out.len());
-        crate::file::copy::copy(&mut out[..len], &rest[..len]);
-        Ok(len)
-    }
-
     pub async fn close(self: &Rc<Self>) -> Result<()> {
         let saved = Box::pin(self.save()).await;
-        self.pinned.take();
+        self.unpin();
         self.end_use();
         match self.ordinary() {
             Some(file) => Box::pin(file.close_in_place()).await.and(saved),
@@ -303,6 +298,9 @@ async fn serve_sweeps(client: Weak<TreeClient>, mut sweeps: UnboundedReceiver<Sw
             client.opens.all.borrow().iter().filter_map(Weak::upgrade).collect();
         opens
             .retain(|open| open.is_unregistered() && !open.is_valid() || open.has_outdated_pages());
+        if Mutant::KeepLocalOpens.is_active() {
+            continue;
+        }
         // A registration that hangs must not hold up the next sweep.
         client.rpc.rt().spawn(async move {
             let register = |open: Rc<LocalOpen>| async move { open.end_caching().await };
@@ -388,6 +386,7 @@ impl Client {
             // Without the exclusive lease, a lookup would only add a request.
             resolver.cache.lock().leases.get_mut(tree)?.leased(directory.fid.into())?;
         }
+        let resolver = Resolver { will_read: true, ..resolver };
         let Resolved { step, cached } = resolver.resolve(base, path, follows).await?;
         if let Err(error) = verdict(&cached.answer) {
             return Some(Err(error));
@@ -399,19 +398,22 @@ impl Client {
             return None;
         }
         self.subscribe();
-        resolver.ask(&step, Topic::CONTENTS).await?;
+        if cached.answer.places.is_none() {
+            resolver.ask(&step, Topic::CONTENTS).await?;
+        }
         // The call does not wait from here on, so the sweep of any later recall finds the open.
-        let key = Key::new(&step, Topic::CONTENTS, &self.credentials);
         let mut state = cache.lock();
-        let contents = state.valid_answer(&key, inner.rt().now())?;
+        let mut valid = |topic| {
+            state.valid_answer(&Key::new(&step, topic, &self.credentials), inner.rt().now())
+        };
+        let contents = valid(Topic::CONTENTS)
+            .or_else(|| valid(Topic::Entry).filter(|entry| entry.answer.places.is_some()))?;
         if contents.answer.errno != 0 || !is_about(&contents, Some(found.handle.fid.into())) {
             return None;
         }
         let (found, capability) =
             (self.for_caller(contents.answer.entry.clone()?)?, contents.answer.capability.clone()?);
-        // A read would take missing bytes for the end of the file.
-        let is_complete = contents.data.len() as u64 == found.attributes.size;
-        if kind_of(&found) != libc::S_IFREG || !holds(is_complete, "cached contents are complete") {
+        if kind_of(&found) != libc::S_IFREG {
             return None;
         }
         let id = state.add_use(inner.rt(), &step, found.handle.fid.into(), false);
@@ -424,13 +426,8 @@ impl Client {
         };
         let (entry, path) = (Entry::new(found), if base.is_none() { path } else { b"" });
         let mut file = File::unregistered(self, &handle, path, flags, entry.attributes);
-        file.local = Some(LocalOpen::new(
-            &file,
-            (cache, step.tree, id),
-            entry.handle.clone(),
-            contents,
-            None,
-        ));
+        file.local =
+            Some(LocalOpen::new(&file, (cache, step, id), entry.handle.clone(), contents, None));
         Some(Ok((file, entry)))
     }
 }

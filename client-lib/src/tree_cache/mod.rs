@@ -4,6 +4,7 @@
 //! A function that returns `None` has no answer, and its caller sends an ordinary request.
 
 mod clock_map;
+mod contents;
 mod deferred;
 mod discovery;
 mod exclusive;
@@ -12,6 +13,7 @@ mod kernel;
 mod lease;
 mod local_open;
 mod own_changes;
+mod pages;
 mod query;
 mod resolve;
 mod routes;
@@ -20,10 +22,11 @@ mod store;
 mod tests;
 mod watch;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use bb_proto::Capability;
 use bb_runtime::Instant;
 use futures_channel::mpsc::UnboundedSender;
 use futures_channel::oneshot;
@@ -46,6 +49,7 @@ use crate::options::ClientOptions;
 
 pub use self::kernel::KernelAnswer;
 pub(crate) use self::local_open::LocalOpen;
+pub use self::pages::PageFiller;
 
 /// The size of a client's own cache.
 pub(crate) const DEFAULT_MIB: u64 = 64;
@@ -148,6 +152,8 @@ pub(crate) struct TreeClient {
     cache: RefCell<TreeCache>,
     discovery: Discovery,
     opens: LocalOpens,
+    /// See [`bb_proto::write_back::TreeDetail::put_right`].
+    put_right: Cell<Option<Capability>>,
 }
 
 impl TreeClient {
@@ -169,6 +175,7 @@ impl TreeClient {
             cache: RefCell::new(TreeCache::new(DEFAULT_MIB << 20)),
             discovery: Discovery::default(),
             opens: LocalOpens::default(),
+            put_right: Cell::new(None),
         }
     }
 

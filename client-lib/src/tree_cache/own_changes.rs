@@ -350,6 +350,7 @@ impl TreeClient {
         let (result, began) =
             (self.files.send_with(caller, &|| op.clone(), detail, tracking).await, change.began);
         let partitions = self.rpc.map().partition_count();
+        self.note_put_right(&result);
         change.end(&result, |state, reply, is_alone| {
             subjects.iter().for_each(|(fid, _)| state.note_detail(tree, *fid, reply, partitions));
             state.apply_change(tree, (plain, &subjects[0]), reply, (began, is_alone), partitions);

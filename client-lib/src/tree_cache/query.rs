@@ -4,8 +4,7 @@ use std::sync::Arc;
 
 use bb_erasure::crc32c;
 use bb_proto::lease::{
-    Answer, CONTENTS_BYTES_MAX, Query, Question, Version, exclusive_key, name_key,
-    partition_of_name,
+    Answer, CONTENTS_BYTES_MAX, Query, Question, Wanted, exclusive_key, name_key, partition_of_name,
 };
 use bb_proto::meta::{self, Credentials};
 use bb_proto::{Code, Kind};
@@ -24,79 +23,119 @@ pub struct Resolver<'a> {
     pub caller: &'a Credentials,
     /// The call registers a local open, and must not wait for that.
     pub registers: bool,
+    /// The caller is about to read the file that it looks up.
+    pub will_read: bool,
 }
 
 impl<'a> Resolver<'a> {
     pub async fn new(client: &'a TreeClient, caller: &'a Credentials) -> Self {
         client.discover_trees().await;
-        Self { client, cache: client.cache(), caller, registers: false }
+        Self { client, cache: client.cache(), caller, registers: false, will_read: false }
+    }
+
+    /// The cached answer, if it is valid.
+    pub fn known(&self, step: &Step, topic: Topic) -> Option<Arc<Cached>> {
+        let key = Key::new(step, topic, self.caller);
+        self.cache.lock().valid_answer(&key, self.client.rpc.rt().now())
     }
 
     pub async fn ask(&self, step: &Step, topic: Topic) -> Option<Arc<Cached>> {
-        let (is_lookup, key) = (topic == Topic::Entry, Key::new(step, topic, self.caller));
-        let known = self.cache.lock().valid_answer(&key, self.client.rpc.rt().now());
-        let cached = match known {
-            Some(cached) => cached,
-            None => Box::pin(self.fetch(step, key)).await?,
-        };
-        if is_lookup {
-            self.cache.lock().note_origin(step, &cached);
+        match self.known(step, topic.clone()) {
+            None => Box::pin(self.fetch(step, topic, Wanted::PlacesOrPayload)).await,
+            known => known,
         }
+    }
+
+    /// Looks up a name. `is_last` is true if no other follows it in the caller's path.
+    pub async fn look_up(&self, step: &Step, is_last: bool) -> Option<Arc<Cached>> {
+        let cached = match self.known(step, Topic::Entry) {
+            Some(cached) => cached,
+            None => Box::pin(self.fetch_entry(step, is_last && self.will_read)).await?,
+        };
+        self.cache.lock().note_origin(step, &cached);
         Some(cached)
     }
 
-    async fn fetch(&self, step: &Step, key: Key) -> Option<Arc<Cached>> {
+    async fn fetch_entry(&self, step: &Step, will_read: bool) -> Option<Arc<Cached>> {
+        let mut found = None;
+        if will_read && self.cache.lock().contents_bytes_max() == CONTENTS_BYTES_MAX {
+            found = self.fetch(step, Topic::CONTENTS, Wanted::PlacesOrPayload).await;
+        }
+        let found = match found.filter(|found| stands_for_lookup(&found.answer)) {
+            Some(found) => found,
+            None => self.fetch(step, Topic::Entry, Wanted::PlacesOrPayload).await?,
+        };
+        self.fill_after_miss(step, &found).await;
+        Some(found)
+    }
+
+    /// Sends a query, and caches all that its answer says.
+    pub async fn fetch(&self, step: &Step, topic: Topic, wanted: Wanted) -> Option<Arc<Cached>> {
         let (directory, is_write_back) =
             (step.directory_fid(), self.cache.lock().is_write_back(step.tree));
         if is_write_back {
-            if matches!(key.topic, Topic::Asked(Question::List(_))) {
+            if matches!(topic, Topic::Asked(Question::List(_))) {
                 return None;
             }
             self.settle(step.tree, &[name_key(directory, &step.name)], false).await;
         }
         let sent_at = self.client.rpc.rt().now();
-        let (holder, version, own, is_leased) = {
+        let mut query = self.query_for(step, &topic, wanted)?;
+        let (own, is_leased) = {
             let mut state = self.cache.lock();
-            let (id, lease) =
-                (state.id, state.leases.get_mut(step.tree).filter(|of| sent_at < of.expires)?);
-            (id, lease.version(), lease.exclusive.version(), lease.leased(directory).is_some())
+            (query.holder, query.with_page) = (state.id, state.wants_pages(step.tree));
+            let lease = state.leases.get_mut(step.tree).filter(|of| sent_at < of.expires)?;
+            query.version = lease.version();
+            (lease.exclusive.version(), lease.leased(directory).is_some())
         };
-        let (mut answer, data) = self.query(step, &key.topic, version, holder).await?;
+        let (mut answer, data) = self.send(&query, step).await?;
         if !is_leased && answer.keys.contains(&exclusive_key(directory)) {
             answer.keys.clear();
         }
         let is_directory = answer.entry.as_ref().is_some_and(|it| kind_of(it) == libc::S_IFDIR);
         let expires =
             (is_write_back && is_directory && !step.is_outside).then(|| sent_at + DIRECTORY_TIME);
+        let page = std::mem::take(&mut answer.page);
         let cached = Arc::new(Cached { answer, data, own, expires });
-        self.cache.lock().store.add_answer(key, &cached);
+        let (key, mut state) = (Key::new(step, topic, self.caller), self.cache.lock());
+        state.add_page(&key, page, own);
+        if key.topic == Topic::CONTENTS && stands_for_lookup(&cached.answer) {
+            let entry = Cached { answer: cached.answer.clone(), data: Vec::new(), own, expires };
+            state.store.add_answer(key.of_neighbour(step.name.clone()), &Arc::new(entry));
+            if cached.data.is_empty() && (cached.answer.places.is_some() || !cached.has_contents())
+            {
+                return Some(cached);
+            }
+        }
+        state.store.add_answer(key, &cached);
         Some(cached)
     }
 
-    async fn query(
-        &self,
-        step: &Step,
-        topic: &Topic,
-        version: Version,
-        holder: u64,
-    ) -> Option<(Answer, Vec<u8>)> {
-        let TreeClient { rpc, session, buffers, namespace, .. } = self.client;
-        let query = Query {
+    fn query_for(&self, step: &Step, topic: &Topic, wanted: Wanted) -> Option<Query> {
+        let session = &self.client.session;
+        Some(Query {
             tree: step.tree,
-            version,
             credentials: session.identity.credentials(self.caller),
             directory: step.directory.as_deref().cloned(),
             name: step.name.clone(),
             session: session.id().0,
-            holder,
+            wanted: wanted.into(),
             question: match topic {
                 Topic::Entry => None,
                 Topic::Asked(question) => Some(question.clone()),
                 Topic::Xattr(_) => return None,
             },
-        };
-        let mut request = Request::new(Kind::TreeQuery, meta::encode(&query));
-        let _memory = if *topic == Topic::CONTENTS {
+            ..Query::default()
+        })
+    }
+
+    /// Returns the answer and its payload, which is empty or the whole file.
+    async fn send(&self, query: &Query, step: &Step) -> Option<(Answer, Vec<u8>)> {
+        let TreeClient { rpc, buffers, namespace, .. } = self.client;
+        let mut request = Request::new(Kind::TreeQuery, meta::encode(query));
+        let may_have_payload = query.question == Some(Question::Contents(()))
+            && matches!(query.wanted(), Wanted::Payload | Wanted::PlacesOrPayload);
+        let _memory = if may_have_payload {
             request.sink_bytes = usize::try_from(CONTENTS_BYTES_MAX).ok()?;
             Some(buffers.read_budget().acquire(CONTENTS_BYTES_MAX).await)
         } else {
@@ -115,9 +154,8 @@ impl<'a> Resolver<'a> {
             }
         };
         let answer = meta::decode::<Answer>(&reply.body).ok().filter(|it| !it.is_declined)?;
-        let mut data = Vec::new();
-        if *topic == Topic::CONTENTS && answer.errno == 0 {
-            let payload = reply.payload.as_deref().unwrap_or_default();
+        let (mut data, payload) = (Vec::new(), reply.payload.as_deref().unwrap_or_default());
+        if !payload.is_empty() {
             let size = answer.entry.as_ref()?.attributes.size;
             if payload.len() as u64 != size || crc32c(payload) != answer.crc {
                 tracing::warn!("a cached file was corrupted in transit; reading it again");
@@ -128,4 +166,10 @@ impl<'a> Resolver<'a> {
         }
         Some((answer, data))
     }
+}
+
+/// True if an answer about contents is also that of a lookup, which may succeed without the right to
+/// read.
+const fn stands_for_lookup(answer: &Answer) -> bool {
+    matches!(answer.errno, 0 | libc::ENOENT)
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use bb_proto::lease::{Answer, CONTENTS_BYTES_MAX, Question};
+use bb_proto::lease::{Answer, Question};
 use bb_proto::meta::{
     Credentials, FileHandle, FoundEntry, NamespaceOp, NamespaceReply, SignedHandle,
 };
@@ -38,12 +38,12 @@ impl Resolver<'_> {
         follows: bool,
     ) -> Option<Resolved> {
         let route = self.cache.lock().route(base, path)?;
-        let (Route::Walk { tree, .. } | Route::Step(Step { tree, .. }, _)) = route;
+        let tree = route.tree();
         self.client.take_lease(&self.cache, tree).await;
         match route {
             Route::Walk { root_depth, .. } => self.walk(tree, root_depth, path, follows).await,
             Route::Step(step, expected) => {
-                let cached = self.ask(&step, Topic::Entry).await?;
+                let cached = self.look_up(&step, true).await?;
                 is_about(&cached, expected).then_some(Resolved { step, cached })
             }
         }
@@ -74,7 +74,7 @@ impl Resolver<'_> {
             let parent = parents.last().and_then(|parent| parent.cached.answer.entry.as_ref());
             let directory = parent.map(|parent| Arc::new(parent.handle.clone()));
             let step = Step { tree, directory, name, is_outside: parents.len() + 1 < root_depth };
-            let cached = self.ask(&step, Topic::Entry).await?;
+            let cached = self.look_up(&step, rest.is_empty()).await?;
             let Answer { errno: 0, entry, link, .. } = &cached.answer else {
                 return Some(Resolved { step, cached });
             };
@@ -100,35 +100,17 @@ impl Resolver<'_> {
         parents.pop()
     }
 
-    /// For a lookup that an open will follow: fetches the file's contents with its entry. Returns
-    /// false if the file cannot be cached, so that a server should open it instead.
-    async fn prepare_open(&self, base: Option<&SignedHandle>, name: &[u8]) -> bool {
+    /// For a lookup that an open will follow: false if the file cannot be cached, so that a server
+    /// should open it instead.
+    async fn may_open_locally(&self, base: Option<&SignedHandle>, name: &[u8]) -> bool {
         let route = self.cache.lock().route(base, name);
         let Some(Route::Step(step, None)) = route else { return true };
+        if !self.cache.lock().is_write_back(step.tree) {
+            return true;
+        }
         self.client.take_lease(&self.cache, step.tree).await;
-        let key = Key::new(&step, Topic::Entry, self.caller);
-        {
-            let mut state = self.cache.lock();
-            if state.valid_answer(&key, self.client.rpc.rt().now()).is_some() {
-                return true;
-            }
-            let lease = state.leases.get_mut(step.tree);
-            let is_leased = lease.and_then(|lease| lease.leased(step.directory_fid())).is_some();
-            if state.is_write_back(step.tree) && !is_leased {
-                return false;
-            }
-            if state.contents_bytes_max() < CONTENTS_BYTES_MAX {
-                return true;
-            }
-        }
-        if let Some(contents) = self.ask(&step, Topic::CONTENTS).await
-            && matches!(contents.answer.errno, 0 | libc::ENOENT)
-        {
-            let answer = Answer { capability: None, ..contents.answer.clone() };
-            let entry = Cached { answer, data: Vec::new(), ..*contents };
-            self.cache.lock().store.add_answer(key, &Arc::new(entry));
-        }
-        true
+        self.known(&step, Topic::Entry).is_some()
+            || self.cache.lock().leases.of(step.tree).leased(step.directory_fid()).is_some()
     }
 
     /// Looks up the subject of an operation that the cache may be able to answer.
@@ -146,7 +128,7 @@ impl Resolver<'_> {
             None if matches!(op, Op::Lookup(_) | Op::GetXattr(_)) => {
                 let step =
                     self.cache.lock().ancestor_step(base, path, self.client.rpc.rt().now())?;
-                Some(Resolved { cached: self.ask(&step, Topic::Entry).await?, step })
+                Some(Resolved { cached: self.look_up(&step, false).await?, step })
             }
             resolved => resolved,
         }
@@ -256,10 +238,11 @@ impl TreeClient {
             NamespaceOp::At(at) => ([&at.base, &at.to_base], at.op.as_ref().unwrap_or(&op)),
             op => ([&None, &None], op),
         };
-        let resolver = Resolver { registers, ..Resolver::new(self, caller).await };
+        let will_read = detail == ReplyDetail::EntryAndOpen;
+        let resolver = Resolver { registers, will_read, ..Resolver::new(self, caller).await };
         let may_query = match plain {
-            NamespaceOp::Lookup(op) if detail == ReplyDetail::EntryAndOpen => {
-                Box::pin(resolver.prepare_open(bases[0].as_ref(), &op.path)).await
+            NamespaceOp::Lookup(op) if will_read => {
+                Box::pin(resolver.may_open_locally(bases[0].as_ref(), &op.path)).await
             }
             _ => true,
         };
@@ -282,6 +265,13 @@ impl TreeClient {
         for base in bases.into_iter().flatten() {
             self.verify_ancestor(caller, base.fid.into()).await?;
         }
-        self.send_tracked(&resolver, op, detail).await
+        let is_outside = matches!(plain, NamespaceOp::Lookup(lookup)
+            if resolver.cache.lock().route(bases[0].as_ref(), &lookup.path).is_none());
+        let reply = self.send_tracked(&resolver, op, detail).await?;
+        if let Some(entry) = reply.entry.as_ref().filter(|_| is_outside) {
+            // The file may have left a tree.
+            resolver.cache.lock().store.origins.remove(&entry.handle.fid.into());
+        }
+        Ok(reply)
     }
 }

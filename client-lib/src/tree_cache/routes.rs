@@ -50,6 +50,13 @@ pub enum Route {
     Step(Step, Option<Fid>),
 }
 
+impl Route {
+    pub const fn tree(&self) -> u64 {
+        let (Self::Walk { tree, .. } | Self::Step(Step { tree, .. }, _)) = self;
+        *tree
+    }
+}
+
 pub fn components(path: &[u8]) -> impl DoubleEndedIterator<Item = &[u8]> {
     path.split(|byte| *byte == b'/').filter(|name| !name.is_empty())
 }

@@ -47,6 +47,12 @@ impl Key {
         Self { directory, name, topic, tree: step.tree, user }
     }
 
+    /// The key of the same user's lookup of `name` in the same directory.
+    pub fn of_neighbour(&self, name: Vec<u8>) -> Self {
+        let Self { directory, tree, .. } = *self;
+        Self { directory, name, topic: Topic::Entry, tree, user: self.user.clone() }
+    }
+
     pub const fn uid(&self) -> u32 {
         self.user.0
     }
@@ -77,11 +83,22 @@ impl Cached {
         Arc::new(Self { answer, data: Vec::new(), own: Version::default(), expires: None })
     }
 
+    /// The size of the file, or 0 for an answer without one.
+    pub fn size(&self) -> u64 {
+        self.answer.entry.as_ref().map_or(0, |entry| entry.attributes.size)
+    }
+
+    /// True if `data` is the whole file.
+    pub fn has_contents(&self) -> bool {
+        self.data.len() as u64 == self.size()
+    }
+
     pub const fn is_cacheable(&self) -> bool {
         !self.answer.keys.is_empty()
     }
 
-    fn bytes(&self) -> usize {
+    /// An estimate of its memory.
+    pub fn bytes(&self) -> usize {
         let listing = self.answer.entries.capacity() * (size_of::<DirEntry>() + ALLOCATION_BYTES);
         let fixed = size_of::<Self>() + ANSWER_ALLOCATIONS * ALLOCATION_BYTES;
         fixed + self.answer.encoded_len() + listing + self.data.len()
@@ -127,6 +144,26 @@ impl Store {
 
     pub fn answer(&mut self, key: &Key) -> Option<Arc<Cached>> {
         self.answers_for(key).get(key).cloned()
+    }
+
+    /// The key of the page of a listing that would have the name of `lookup`.
+    pub fn listing_for(&self, lookup: &Key) -> Option<Key> {
+        let topic = Topic::Asked(Question::List(lookup.name.clone()));
+        let later = Key { name: Vec::new(), topic, ..lookup.clone() };
+        let is_listing = |key: &&Key| {
+            key.directory == lookup.directory
+                && matches!(key.topic, Topic::Asked(Question::List(_)))
+        };
+        let mut listings = self.names.before(&later).map(|(key, _)| key).take_while(is_listing);
+        listings.find(|key| (key.tree, &key.user) == (lookup.tree, &lookup.user)).cloned()
+    }
+
+    /// Drops a file's contents if they are still `cached`, and nothing else refers to them.
+    pub fn remove_contents(&mut self, key: &Key, cached: &Arc<Cached>) {
+        let is_same = self.contents.get(key).is_some_and(|kept| Arc::ptr_eq(kept, cached));
+        if is_same && Arc::strong_count(cached) == 2 {
+            self.contents.remove(key);
+        }
     }
 
     /// Keeps an answer if it is cacheable and fits. It is pinned while it has another reference.

@@ -344,6 +344,31 @@ impl GroupStore {
         self.put_sealed(inode, &sealed, pg, deadline).await
     }
 
+    /// Makes one attempt to write `data` as the blocks of a new group, which the caller will commit.
+    pub(crate) async fn put_whole(
+        &self,
+        capability: &Capability,
+        home: PartitionId,
+        data: &[u8],
+    ) -> Option<PgDescriptor> {
+        let chunk_log2 = self.rpc.chunk_size().log2_for(data.len(), 1);
+        let layout = PgLayout::fit(self.geometry()?, data.len(), chunk_log2);
+        let layout = layout.with_codec(self.rpc.map().codec);
+        let block_bytes = layout.block_bytes();
+        let mut blocks = self.io.take_buffers(&vec![block_bytes; layout.geometry.total()]).await;
+        let parity = blocks.split_off(layout.geometry.data());
+        let mut parts = data.chunks(block_bytes);
+        let fill = |mut block: BufMut| {
+            let part = parts.next().unwrap_or_default();
+            block[..part.len()].copy_from_slice(part);
+            block[part.len()..].fill(0);
+            block.freeze()
+        };
+        let sealed = Sealed::new(layout, blocks.into_iter().map(fill).collect(), parity).ok()?;
+        debug_assert!(parts.next().is_none(), "the layout holds all data");
+        self.io.write(capability, self.session.next_pg_id(home), &sealed).await.ok()
+    }
+
     /// Writes the blocks of a group, and waits for space and devices until the deadline.
     pub(super) async fn put_sealed(
         &self,

@@ -278,6 +278,18 @@ pub enum Mutant {
     /// Invariant 21: an answer is granted under the version at the end of its fill, which hides the
     /// recalls during the fill.
     LateGrant,
+    /// Invariant 21: a file is removed without regard to the opens of a holder whose lease has expired.
+    ForgetAbsentHolder,
+    /// Invariant 21: a holder acknowledges a recall without registering its local opens.
+    KeepLocalOpens,
+    /// Invariant 21: a page includes the answers that have been recalled.
+    PageRecalledAnswers,
+    /// Invariant 21: a file that enters a tree is cached at once.
+    SkipLinger,
+    /// Invariant 21: a slow change does not notice that its file has entered a tree.
+    TrustOldLocation,
+    /// Invariant 21: a directory leaves its tree without a recall of the names below it.
+    KeepMovedDirectory,
 
     // Write-back trees
     /// Invariant 22: a retry of a name operation is executed again.

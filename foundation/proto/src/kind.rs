@@ -469,6 +469,8 @@ kinds! {
     ReadersWatch = 205: 22, Partition, Examined, Any, Files, None;
     /// Asks whether a session's client is connected. Target: the session's partition.
     SessionClient = 206: 22, Partition, Primary, Server, Sessions, None;
+    /// Makes the cached trees follow a directory that was renamed or removed. Target: none.
+    TreeMoved = 207: 22, Node, None, Server, Node, None;
 }
 
 #[cfg(test)]

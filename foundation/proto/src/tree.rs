@@ -3,7 +3,7 @@
 use prost::Message;
 
 use crate::Failure;
-use crate::meta::{Credentials, PFid};
+use crate::meta::{BfsHandle, Credentials, PFid};
 
 /// How Burstbay treats the names below a tree's root.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
@@ -163,6 +163,18 @@ pub struct TreeReply {
     /// The reason for the refusal. It may be empty.
     #[prost(string, tag = "4")]
     pub refusal: String,
+}
+
+/// The body of `Kind::TreeMoved`.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct TreeMoved {
+    /// The root of a cached tree, or a directory above one. Without it, the reply only shows that
+    /// the node lets files cross the boundaries of cached trees.
+    #[prost(message, optional, tag = "1")]
+    pub directory: Option<BfsHandle>,
+    /// The user who has moved it.
+    #[prost(uint32, tag = "2")]
+    pub uid: u32,
 }
 
 /// The body of `Kind::TreeBarrier`. A shard replies once it has a map of this epoch.

@@ -8,8 +8,10 @@ use crate::{Failure, PartitionId, PgId, SessionId, Tick};
 
 /// The type of a synthetic handle. Linux uses only the lowest eight bits, and flags below bit 24.
 pub const HANDLE_TYPE: i32 = i32::from_be_bytes(*b"BBWT");
-/// The most data in a deferred create.
-pub const DEFERRED_BYTES_MAX: usize = 16 << 10;
+/// The most data of a deferred create.
+pub const DEFERRED_BYTES_MAX: usize = 128 << 10;
+/// The most bytes in a [`FirstData`].
+pub const FIRST_DATA_BYTES_MAX: usize = 16 << 10;
 /// The longest name in a tree, in bytes.
 pub const NAME_BYTES_MAX: usize = 255;
 /// The detail of the `EOPNOTSUPP` with which a scratch instance refuses a sync.
@@ -90,6 +92,23 @@ impl FirstData {
     }
 }
 
+/// The contents of a new file, as one parity group whose blocks the client has written.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct FirstGroup {
+    /// An encoded [`PgDescriptor`](crate::PgDescriptor). Its home is the file's partition.
+    #[prost(bytes = "vec", tag = "1")]
+    pub descriptor: Vec<u8>,
+    /// The size of the file.
+    #[prost(uint32, tag = "2")]
+    pub len: u32,
+    /// The time of the last write.
+    #[prost(int64, tag = "3")]
+    pub mtime_ns: i64,
+    /// Replaces [`OpCreate::closes`], which a server of protocol 21 would obey without the group.
+    #[prost(bool, tag = "4")]
+    pub closes: bool,
+}
+
 /// A deferred create. If the name exists, this opens that file instead, and changes nothing in it.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct OpCreate {
@@ -105,12 +124,15 @@ pub struct OpCreate {
     /// The new file's handle.
     #[prost(message, required, tag = "4")]
     pub spare: Spare,
-    /// The data, unless the file is empty.
+    /// The data of a tiny file.
     #[prost(message, optional, tag = "5")]
     pub data: Option<FirstData>,
     /// The server ends the open if it has created the file and stored the data.
     #[prost(bool, tag = "6")]
     pub closes: bool,
+    /// The data of a larger file.
+    #[prost(message, optional, tag = "7")]
+    pub group: Option<FirstGroup>,
 }
 
 /// Publishes the names at and below a path, or reports on that. The server replies within seconds.
@@ -202,4 +224,10 @@ pub struct TreeDetail {
     /// For a request to publish.
     #[prost(message, optional, tag = "6")]
     pub publishing: Option<PublishState>,
+    /// With the spares: the session's right to write the blocks of a [`FirstGroup`]. It names no file.
+    #[prost(message, optional, tag = "7")]
+    pub put_right: Option<PCapability>,
+    /// [`Self::is_written`] refers to [`OpCreate::group`].
+    #[prost(bool, tag = "8")]
+    pub has_group: bool,
 }

@@ -4,15 +4,20 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::pin::pin;
+use std::rc::Rc;
 use std::time::Duration;
 
 use bb_bfs::FoundFile;
 use bb_cluster::Tree;
+use bb_mutants::Mutant;
 use bb_partition::Partition;
 use bb_proto::lease::{
-    Change, ChangeReply, EVERYTHING, FileCacheable, WAIT_MAX, file_key, owner_of,
+    ABSENCE_MAX, Change, ChangeReply, EVERYTHING, FileCacheable, LOCATION_TIME, WAIT_MAX, file_key,
+    owner_of,
 };
-use bb_proto::meta::{BfsHandle, Credentials, FileSize, FileTruncate, PFid, decode};
+use bb_proto::meta::{
+    BfsHandle, Credentials, FileHandle, FileOpen, FileSize, FileTruncate, PFid, decode,
+};
 use bb_proto::write_back::synthetic;
 use bb_proto::{Capability, Code, Commit, Failure, Fid, Kind, Rights};
 use bb_runtime::{Instant, boxed};
@@ -24,28 +29,63 @@ use super::{FileContext, FileService, fid_of};
 /// How long a change waits for its recalls and for other changes of the same name.
 const RECALL_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The trees that may have cached a file.
+#[derive(Clone)]
+pub struct Whereabouts {
+    /// Their ids.
+    pub trees: Vec<u64>,
+    /// False if the file has several names or no known path. All cached trees are then listed.
+    pub is_known: bool,
+    /// The time before the search.
+    pub found_at: Instant,
+}
+
 /// The keys that a change affects, by tree.
 #[derive(Default)]
-pub struct Affected(BTreeMap<u64, Change>);
+pub struct Affected {
+    changes: BTreeMap<u64, Change>,
+    /// All keys, also those that no tree has now.
+    keys: Vec<u64>,
+    /// The files whose trees were looked up.
+    located: Vec<(BfsHandle, Whereabouts)>,
+    lingers: bool,
+}
 
 impl Affected {
     /// Adds a key in each of `trees`.
     pub fn add(&mut self, trees: &[u64], key: u64) {
+        self.keys.push(key);
         for tree in trees {
-            self.0.entry(*tree).or_default().keys.push(key);
+            self.changes.entry(*tree).or_default().keys.push(key);
         }
     }
 
     /// True if the change needs no hold.
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.changes.is_empty()
     }
 
     /// Adds a key that concurrent changes must hold in turn.
     pub fn add_exclusive(&mut self, tree: u64, key: u64) {
         self.add(&[tree], key);
-        self.0.entry(tree).or_default().exclusive.push(key);
+        self.changes.entry(tree).or_default().exclusive.push(key);
     }
+
+    /// Notes that the trees of the keys follow from those of `file`. A slow change checks them again.
+    pub fn relies_on(&mut self, file: &BfsHandle, found: &Whereabouts) {
+        self.located.push((file.clone(), found.clone()));
+    }
+
+    /// Marks a change that may bring files into a tree. See [`bb_proto::lease::LINGER_TIME`].
+    pub fn linger(&mut self) {
+        self.lingers = !Mutant::SkipLinger.is_active();
+    }
+}
+
+/// The replies of all owners to one request for a hold.
+struct Held {
+    until: Instant,
+    has_absent_holder: bool,
 }
 
 impl FileContext {
@@ -76,22 +116,40 @@ impl FileContext {
     }
 
     /// The trees that may have cached a file of any type.
-    pub async fn trees_of(&self, file: &BfsHandle) -> Vec<u64> {
+    pub async fn trees_of(&self, file: &BfsHandle) -> Whereabouts {
+        let found_at = self.rt.now();
+        let known = |trees| Whereabouts { trees, is_known: true, found_at };
         if let Some((tree, _)) = synthetic(file) {
-            return vec![tree];
+            return known(vec![tree]);
         }
         let annex = self.shared.annex();
         let through: Vec<u64> = annex.trees_through(fid_of(file)).map(|tree| tree.id).collect();
         let has_no_bfs_files = |tree: &Tree| tree.write_back.is_some() && tree.is_active();
         if annex.trees.iter().all(has_no_bfs_files) || !through.is_empty() {
-            return through;
+            return known(through);
         }
         match self.locate(file).await {
             Some((path, found)) if !has_other_names(&found) => {
-                annex.tree_of(&path).iter().map(|tree| tree.id).collect()
+                known(annex.tree_of(&path).iter().map(|tree| tree.id).collect())
             }
-            _ => self.all_trees(),
+            _ => Whereabouts { trees: self.all_trees(), is_known: false, found_at },
         }
+    }
+
+    /// The former and the present trees of those files of a slow change that have moved.
+    async fn trees_of_moves(&self, affected: &mut Affected) -> Vec<u64> {
+        let mut trees = Vec::new();
+        for (file, known) in &mut affected.located {
+            if self.rt.now() >= known.found_at + LOCATION_TIME
+                && !Mutant::TrustOldLocation.is_active()
+            {
+                let former = std::mem::replace(known, Box::pin(self.trees_of(file)).await);
+                if former.trees != known.trees {
+                    trees.extend(former.trees.iter().chain(&known.trees));
+                }
+            }
+        }
+        trees
     }
 
     /// Asks a regular file's partition whether the file may be cached.
@@ -111,7 +169,9 @@ impl FileContext {
         change: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
         let mut affected = Affected::default();
-        affected.add(&self.trees_of(file).await, file_key(fid_of(file)));
+        let found = self.trees_of(file).await;
+        affected.relies_on(file, &found);
+        affected.add(&found.trees, file_key(fid_of(file)));
         self.hold(affected, change).await
     }
 
@@ -159,15 +219,51 @@ impl FileContext {
         affected: Affected,
         change: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
-        if affected.is_empty() {
+        self.hold_for_removal(affected, &Cell::new(false), change).await
+    }
+
+    /// Like [`Self::hold`]. If a holder may have missed the recall, this sets `has_absent_holder`
+    /// before the change starts.
+    pub async fn hold_for_removal<T>(
+        &self,
+        mut affected: Affected,
+        has_absent_holder: &Cell<bool>,
+        change: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        let (changes, lingers) = (std::mem::take(&mut affected.changes), affected.lingers);
+        let checked = async {
+            if !self.trees_of_moves(&mut affected).await.is_empty() {
+                return Err(Failure::new(Code::Busy, "the file has moved between cached trees"));
+            }
+            let result = change.await;
+            let trees = self.trees_of_moves(&mut affected).await;
+            if !trees.is_empty() {
+                let mut late = Affected::default();
+                affected.keys.iter().for_each(|key| late.add(&trees, *key));
+                let nothing = std::future::ready(Ok(()));
+                Box::pin(self.hold_keys(late.changes, lingers, has_absent_holder, nothing)).await?;
+            }
+            result
+        };
+        self.hold_keys(changes, lingers, has_absent_holder, pin!(checked)).await
+    }
+
+    async fn hold_keys<T>(
+        &self,
+        changes: BTreeMap<u64, Change>,
+        lingers: bool,
+        has_absent_holder: &Cell<bool>,
+        change: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        if changes.is_empty() {
             return change.await;
         }
         let (id, annex_epoch) = (self.rt.random_u64(), self.shared.annex().epoch);
         let complete = |(tree, keys)| Change { tree, annex_epoch, id, ..keys };
-        let requests: Vec<Change> = affected.0.into_iter().map(complete).collect();
-        let result = Box::pin(self.run_held(&requests, change)).await;
+        let requests: Vec<Change> = changes.into_iter().map(complete).collect();
+        let result = Box::pin(self.run_held(&requests, has_absent_holder, change)).await;
         for Change { tree, keys, .. } in requests {
-            let (ctx, end) = (self.clone(), Change { tree, id, ..Change::default() });
+            let (ctx, end) = (self.clone(), Change { tree, id, lingers, ..Change::default() });
             // If this fails, the hold expires.
             let ended = self.rt.spawn(async move { drop(ctx.send_change(&end).await) });
             if keys.contains(&EVERYTHING) {
@@ -181,13 +277,16 @@ impl FileContext {
     async fn run_held<T>(
         &self,
         requests: &[Change],
+        has_absent_holder: &Cell<bool>,
         change: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
-        let until = Cell::new(self.acquire(requests).await?);
+        let held = self.acquire(requests).await?;
+        has_absent_holder.update(|had| had || held.has_absent_holder);
+        let until = Cell::new(held.until);
         let renew = async {
             loop {
                 self.rt.sleep(WAIT_MAX).await;
-                until.set(self.acquire(requests).await.unwrap_or(until.get()));
+                until.set(self.acquire(requests).await.map_or(until.get(), |held| held.until));
             }
         };
         let (result, _) = select(pin!(change), pin!(renew)).await.factor_first();
@@ -199,12 +298,8 @@ impl FileContext {
         result
     }
 
-    /// Returns the time until which all owners hold the keys.
     #[inline(never)]
-    fn acquire<'a>(
-        &'a self,
-        requests: &'a [Change],
-    ) -> LocalBoxFuture<'a, Result<Instant, Failure>> {
+    fn acquire<'a>(&'a self, requests: &'a [Change]) -> LocalBoxFuture<'a, Result<Held, Failure>> {
         boxed(|| async move {
             let deadline = self.rt.now() + RECALL_TIMEOUT;
             while self.rt.now() < deadline {
@@ -214,7 +309,8 @@ impl FileContext {
                 let held_ms = replies.iter().map(|reply| reply.held_ms).min().unwrap_or(0);
                 let until = sent_at + Duration::from_millis(held_ms.into());
                 if self.rt.now() < until {
-                    return Ok(until);
+                    let has_absent_holder = replies.iter().any(|reply| reply.has_absent_holder);
+                    return Ok(Held { until, has_absent_holder });
                 }
             }
             Err(Failure::new(Code::Busy, "waiting for another change in a cached tree"))
@@ -249,6 +345,25 @@ impl FileService {
                 .record(partition, fid)
                 .is_some_and(|record| record.rare().truncating.is_some());
         FileCacheable { is_cacheable: !may_change }
+    }
+
+    /// Serves an open with [`FileOpen::is_for_absent_holders`]. After a failover, the grace period
+    /// takes its place.
+    pub(super) async fn open_for_absent_holders(
+        self: Rc<Self>,
+        partition: &Rc<Partition>,
+        request: FileOpen,
+    ) -> Result<FileHandle, Failure> {
+        let (fid, open_id) = (request.fid.into(), request.open_id);
+        let handle = self.open(partition, FileOpen { session: 0, ..request }).await;
+        let (rt, partition) = (self.ctx.rt.clone(), partition.clone());
+        rt.spawn(async move {
+            self.ctx.rt.sleep(ABSENCE_MAX).await;
+            if partition.serves() {
+                self.close(&partition, fid, open_id);
+            }
+        });
+        handle
     }
 
     /// True if the file's write-back tree ends or has ended in spite of its opens.

@@ -163,6 +163,10 @@ impl FileService {
                     let message: FileOpen = decode(body)?;
                     let (fid, status) = (message.fid.into(), message.status);
                     let awaits_removal = message.awaits_removal;
+                    if message.is_for_absent_holders {
+                        let kept = Box::pin(self.open_for_absent_holders(&partition, message));
+                        return Ok(Response::body(encode(&kept.await?)));
+                    }
                     let mut handle = self.open(&partition, message).await?;
                     if awaits_removal && let Some(began) = self.removals.began(fid) {
                         Box::pin(self.await_removal(&partition, &handle, began)).await?;

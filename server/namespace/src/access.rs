@@ -118,7 +118,7 @@ pub(super) const fn with_type(mode: u32) -> u32 {
 }
 
 pub(super) fn crosses_boundary() -> Failure {
-    let why = "a rename or hard link cannot cross the boundary of a tree; copy the file instead";
+    let why = "a rename or hard link cannot cross the boundary of this tree; copy the file instead";
     Failure::errno(libc::EXDEV, why)
 }
 

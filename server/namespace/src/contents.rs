@@ -51,7 +51,14 @@ impl Reader {
             0 => Some(Vec::new()),
             _ => self.read(capability, size, file.start.as_ref()).await,
         };
+        self.close(file);
+        contents
+    }
+
+    /// Closes a file in the background.
+    pub fn close(&self, file: &FileHandle) {
         let (ctx, open_id) = (self.ctx.clone(), file.open_id);
+        let fid = file.capability.fid.into();
         let close = FileSize {
             capability: file.capability.clone(),
             open_id,
@@ -60,9 +67,8 @@ impl Reader {
         };
         // If this fails, the open ends with the client's session.
         self.ctx.rt.spawn(async move {
-            drop(ctx.call_file::<_, FileState>(Kind::FileClose, capability.fid, &close).await);
+            drop(ctx.call_file::<_, FileState>(Kind::FileClose, fid, &close).await);
         });
-        contents
     }
 
     async fn read(

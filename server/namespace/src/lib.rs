@@ -55,6 +55,7 @@ mod contents;
 mod duplicates;
 mod front;
 mod handles;
+mod hints;
 pub mod leases;
 mod limits;
 mod renewal;

@@ -118,6 +118,7 @@ impl Shard {
                 Kind::Activity => boxed(|| self.serve_activity(&request)).await,
                 Kind::Unmap => boxed(|| self.serve_unmap(&request)).await,
                 Kind::Tree => boxed(|| self.tree_registry().serve(&request)).await,
+                Kind::TreeMoved => boxed(|| self.tree_registry().serve_move(&request)).await,
                 Kind::TreeBarrier => boxed(|| self.serve_tree_barrier(&request)).await,
                 Kind::QosRules => boxed(|| self.rule_registry().serve(&request)).await,
                 Kind::QosTerms => self.coordinator.serve_terms(&request),

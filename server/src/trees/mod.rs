@@ -5,10 +5,12 @@
 //! | `roots` | resolves a root and its ancestors, and checks the caller's rights |
 //! | `listing` | finds trees for a user, and hides the paths that the user may not see |
 //! | `following` | follows the root of a write-back tree after a direct move |
+//! | `moves` | follows the root of a cached tree after a rename |
 //! | `stages` | takes a tree through its states, with a barrier on all primaries between them |
 
 mod following;
 mod listing;
+mod moves;
 mod roots;
 mod stages;
 

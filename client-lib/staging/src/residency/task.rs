@@ -9,7 +9,8 @@ use crate::events::{self, Meter, Total};
 use crate::session::Session;
 use crate::store::tree::{self, Entries};
 use crate::text;
-use bb_client::File;
+use bb_client::{File, PageFiller};
+use bb_proto::lease::CONTENTS_BYTES_MAX;
 use bb_proto::meta::{OperationState, Residency};
 use bb_runtime::boxed;
 use bb_runtime::sync::Semaphore;
@@ -129,6 +130,7 @@ impl Task<'_> {
             } else {
                 Box::pin(super::apply(roots, &job)).await;
             }
+            job.pages.finish().await;
             job.meter.finish();
             let mut summary = job.summary.take();
             if self.examines_dirty {
@@ -160,6 +162,7 @@ struct Job<'a, 't> {
     shares: Option<BTreeMap<Vec<u8>, u64>>,
     summary: RefCell<Summary>,
     large_files: Semaphore,
+    pages: PageFiller,
 }
 
 impl Work for Job<'_, '_> {
@@ -231,6 +234,7 @@ impl<'a, 't> Job<'a, 't> {
             shares: None,
             summary: RefCell::default(),
             large_files: Semaphore::new(FILES_IN_FLIGHT as u64),
+            pages: session.client.page_filler(),
         }
     }
 
@@ -283,6 +287,12 @@ impl<'a, 't> Job<'a, 't> {
         let changes = self.task.residency == Residency::PurgeDirty || self.task.force.is_some();
         with_file(&self.session.client, path, changes, async |file| {
             let bytes = self.operate(file, path, left).await?;
+            if self.task.residency == Residency::Prestage
+                && !self.task.no_wait
+                && (1..=CONTENTS_BYTES_MAX).contains(&file.size_hint())
+            {
+                self.pages.add(path).await;
+            }
             if self.task.examines_dirty {
                 self.examine_dirty(file, path).await?;
             }

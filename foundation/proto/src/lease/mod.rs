@@ -24,6 +24,9 @@
 //! 1. A change starts only when each holder has acknowledged its recall, or its lease has expired.
 //! 2. No answer is cacheable while one of its keys is changing, or its file may have a writer.
 //! 3. A new owner grants no lease and admits no change until its predecessor's leases have expired.
+//! 4. While a holder may have missed a recall, a removed file stays open for [`ABSENCE_MAX`].
+//! 5. A file that enters a tree is not cached for [`LINGER_TIME`]. A change that takes longer than
+//!    [`LOCATION_TIME`] finds its trees again.
 
 pub mod directories;
 mod recall_log;
@@ -41,7 +44,14 @@ use crate::{Fid, PartitionId, RegionIndex, partition_of};
 pub const LEASE: Duration = Duration::from_secs(5);
 /// The owner replies to a [`Watch`] or a [`Change`] within this time.
 pub const WAIT_MAX: Duration = Duration::from_millis(1_500);
-/// The size of the largest file whose contents are cached.
+/// A change relies for this long on the trees in which it has found its files.
+pub const LOCATION_TIME: Duration = Duration::from_secs(1);
+/// The hold of a move between trees lasts this long after its end, so that no change relies on the old
+/// place any more. The excess over [`LOCATION_TIME`] allows for clock drift.
+pub const LINGER_TIME: Duration = Duration::from_millis(1_100);
+/// A holder that has missed a recall keeps its open files for this long, as a session does.
+pub const ABSENCE_MAX: Duration = Duration::from_secs(60);
+/// The size of the largest file that a holder opens without a request.
 pub const CONTENTS_BYTES_MAX: u64 = 1 << 20;
 /// Every answer depends on this key, without listing it.
 pub const EVERYTHING: u64 = 0;
@@ -165,6 +175,12 @@ pub struct Query {
     /// without one.
     #[prost(fixed64, tag = "7")]
     pub holder: u64,
+    /// For [`Question::Contents`]: the form in which the holder wants them.
+    #[prost(enumeration = "Wanted", tag = "8")]
+    pub wanted: i32,
+    /// Asks for [`Answer::page`].
+    #[prost(bool, tag = "9")]
+    pub with_page: bool,
     /// Without a question, the query is a lookup.
     #[prost(oneof = "Question", tags = "10, 11, 12")]
     pub question: Option<Question>,
@@ -179,10 +195,25 @@ pub enum Question {
     /// The directory's page of names after this one. The query's name is empty.
     #[prost(bytes, tag = "11")]
     List(Vec<u8>),
-    /// The verdict of an open for reading, and the entry. The reply's payload is the whole file.
-    /// It is declined unless the file is regular, has no writer and fits [`CONTENTS_BYTES_MAX`].
+    /// The verdict of an open for reading, the entry, and the data as [`Query::wanted`] says. The
+    /// file must be regular, have no writer and fit [`CONTENTS_BYTES_MAX`]. Otherwise the query is
+    /// declined, or answered like a lookup.
     #[prost(message, tag = "12")]
     Contents(()),
+}
+
+/// The forms of a file's data in an [`Answer`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+#[repr(i32)]
+pub enum Wanted {
+    /// The reply's payload is the whole file. A write-back tree has only this form.
+    Payload = 0,
+    /// The payload may be left out if the answer has the places of all data.
+    PlacesOrPayload = 1,
+    /// The server reads no data.
+    Places = 2,
+    /// The same after a prestage, which has outdated the places in the server's cache.
+    NewPlaces = 3,
 }
 
 /// The reply to a [`Query`].
@@ -212,12 +243,38 @@ pub struct Answer {
     /// True if the page is the last.
     #[prost(bool, tag = "8")]
     pub last: bool,
-    /// For contents: the proof for a [`Reopen`](crate::meta::Reopen) for reading.
+    /// The proof for a [`Reopen`](crate::meta::Reopen) for reading, if the server has opened the file.
     #[prost(message, optional, tag = "9")]
     pub capability: Option<PCapability>,
     /// The CRC32C of the payload, which the holder verifies.
     #[prost(fixed32, tag = "10")]
     pub crc: u32,
+    /// If this is present, the holder may open the file without having its data. It is the body of a
+    /// [`LookupReply`](crate::LookupReply) for the whole file, or empty if the buffer lacks a part.
+    /// A purge or a rebuild outdates it without a recall, and a read then fails.
+    #[prost(bytes = "vec", optional, tag = "11")]
+    pub places: Option<Vec<u8>>,
+    /// The caller's lookups of other names in the directory, as far as the server has cached them.
+    #[prost(message, repeated, tag = "12")]
+    pub page: Vec<NamedAnswer>,
+}
+
+impl Answer {
+    /// The places of all the file's data, if they are known.
+    pub fn known_places(&self) -> Option<&[u8]> {
+        self.places.as_deref().filter(|places| !places.is_empty())
+    }
+}
+
+/// One name of [`Answer::page`].
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct NamedAnswer {
+    /// The name.
+    #[prost(bytes = "vec", tag = "1")]
+    pub name: Vec<u8>,
+    /// The answer to its lookup.
+    #[prost(message, required, tag = "2")]
+    pub answer: Answer,
 }
 
 /// `TreeChange`: a server asks the owner to recall keys, and to *hold* them, so that they are not
@@ -243,6 +300,9 @@ pub struct Change {
     /// owner waits for no other, and holds nothing.
     #[prost(fixed64, tag = "6")]
     pub holder: u64,
+    /// For the end of a hold: its keys stay out of the caches for [`LINGER_TIME`].
+    #[prost(bool, tag = "7")]
+    pub lingers: bool,
 }
 
 /// The reply to a [`Change`].
@@ -252,6 +312,9 @@ pub struct ChangeReply {
     /// incomplete, and the server repeats the request.
     #[prost(uint32, tag = "1")]
     pub held_ms: u32,
+    /// A holder's lease has expired recently, so it may have opens of which no server knows.
+    #[prost(bool, tag = "2")]
+    pub has_absent_holder: bool,
 }
 
 /// `TreeFollow`: a server that caches answers fetches the owner's recalls. It needs no lease,

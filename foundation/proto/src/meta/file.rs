@@ -178,6 +178,10 @@ pub struct FileOpen {
     /// The epoch of that node's map.
     #[prost(uint64, tag = "24")]
     pub sender_epoch: u64,
+    /// The open stands for those of a tree's absent holders. It outlasts its session, and ends after
+    /// [`ABSENCE_MAX`](crate::lease::ABSENCE_MAX).
+    #[prost(bool, tag = "25")]
+    pub is_for_absent_holders: bool,
 }
 
 /// Requests the state of a file after checking it for an out-of-band change. Sent by the session's

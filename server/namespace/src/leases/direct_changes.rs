@@ -63,6 +63,11 @@ impl Checks {
         self.has_moved.get()
     }
 
+    /// Follows a recall of all answers, after which any directory may leave the tree.
+    pub fn forget_directories(&self) {
+        self.directories.borrow_mut().clear();
+    }
+
     pub fn are_fresh(&self) -> bool {
         !self.schedules.iter().any(|schedule| schedule.is_behind.get())
     }
@@ -133,7 +138,10 @@ impl Owner {
                 Ok(None) => {
                     if !self.checks.has_moved.replace(true) {
                         let path = String::from_utf8_lossy(&tree.path);
-                        tracing::warn!(%path, "a cached tree was moved or removed directly; it is not cached");
+                        // A rename through Burstbay holds everything until the tree has followed.
+                        if !self.holds_everything() {
+                            tracing::warn!(%path, "a cached tree was moved or removed directly; it is not cached");
+                        }
                         self.recall(&[EVERYTHING]);
                     }
                     return;
@@ -183,12 +191,22 @@ impl Owner {
         if self.checks.directories.borrow().contains_key(&fid) {
             return true;
         }
+        // Changes assume that the root of a tree and its ancestors are in no other tree.
+        let annex = self.ctx.shared.annex();
+        if self.holds_everything() || annex.trees_through(fid).any(|tree| tree.id != self.tree.id) {
+            return false;
+        }
+        let version = self.version();
         if (1..=PATH_BYTES_MAX).contains(&location.len()) {
             self.ctx.bfs.suggest_location(directory, location);
         }
         let Some((path, found)) = self.ctx.locate(directory).await else { return false };
         let is_directory = found.attributes.mode & libc::S_IFMT == libc::S_IFDIR;
         if !is_directory || !self.tree.contains(&path) || path.len() > PATH_BYTES_MAX {
+            return false;
+        }
+        if self.has_recalled_all_since(version) {
+            // The directory may have left the tree meanwhile.
             return false;
         }
         let mut directories = self.checks.directories.borrow_mut();

@@ -6,13 +6,14 @@ use bb_bfs::anchor::anchored;
 use bb_context::Context;
 use bb_erasure::crc32c;
 use bb_proto::lease::{
-    Answer, CONTENTS_BYTES_MAX, Query, Question, file_key, listing_key, name_key,
+    Answer, CONTENTS_BYTES_MAX, Query, Question, Wanted, file_key, listing_key, name_key,
 };
 use bb_proto::meta::{FileHandle, Namespace as Request, OpReaddir};
-use bb_proto::{Code, Failure, Fid};
+use bb_proto::{Code, Failure, Fid, LookupReply};
 
 use super::answer_cache::Filled;
 use crate::Namespace;
+use crate::access::is_regular;
 use crate::contents::Reader;
 
 pub(super) fn declined() -> Filled {
@@ -26,6 +27,26 @@ pub(super) fn failed(errno: i32, keys: Vec<u64>) -> Filled {
 /// Turns a lack of permission into an answer. Other failures can end without a recall.
 fn refusal(failure: Failure, keys: Vec<u64>) -> Result<Filled, Failure> {
     if failure.errno == libc::EACCES { Ok(failed(libc::EACCES, keys)) } else { Err(failure) }
+}
+
+/// True if a lookup has found a file that a holder may open by itself.
+pub(super) fn may_be_read(answer: &Answer) -> bool {
+    let attributes = answer.entry.as_ref().map(|entry| &entry.attributes);
+    attributes.is_some_and(|it| is_regular(it) && it.size <= CONTENTS_BYTES_MAX)
+        && !answer.keys.is_empty()
+}
+
+/// The answer to a query for the contents of any other file.
+fn without_contents(found: Answer, wanted: Wanted) -> Filled {
+    if wanted == Wanted::Payload { declined() } else { (found, Rc::default()) }
+}
+
+/// The fragment map of an open file, if it covers all its `size` bytes.
+fn places_of(open: &FileHandle, size: u64) -> Option<Vec<u8>> {
+    let fragments = &open.start.as_ref()?.fragments;
+    let map = LookupReply::decode(fragments).ok()?;
+    let buffered: u64 = map.fragments.iter().map(|(one, _)| u64::from(one.len)).sum();
+    (buffered == size && size <= map.zeros_from).then(|| fragments.clone())
 }
 
 pub(super) struct Filler {
@@ -63,7 +84,7 @@ impl Filler {
         }
         let keys = [file_key(directory), name_key(directory, &query.name)];
         if query.question == Some(Question::Contents(()))
-            && let Some(filled) = self.fill_contents(request, &path, keys).await
+            && let Some(filled) = self.fill_contents(request, &path, keys, query.wanted()).await
         {
             return Ok(filled);
         }
@@ -87,15 +108,14 @@ impl Filler {
                 Err(failure) => refusal(failure, found.keys),
             };
         }
-        let is_regular = attributes.mode & libc::S_IFMT == libc::S_IFREG;
-        if !is_regular || attributes.size > CONTENTS_BYTES_MAX || found.keys.is_empty() {
-            return Ok(declined());
+        if !may_be_read(&found) {
+            return Ok(without_contents(found, query.wanted()));
         }
         let open = match self.namespace.write_through.open_for_answer(request, file).await {
             Ok(open) => open,
             Err(failure) => return refusal(failure, found.keys),
         };
-        Ok(self.with_contents(&open, attributes.size, found).await)
+        Ok(self.with_places(&open, attributes.size, found, query.wanted()).await)
     }
 
     /// The fast path for contents: one call on the BFS, and one to the file's partition. It leaves
@@ -105,18 +125,43 @@ impl Filler {
         request: &Request,
         path: &[u8],
         keys: [u64; 2],
+        wanted: Wanted,
     ) -> Option<Filled> {
         // The general path needs an open id of its own.
         let request = Request { opens_ahead: true, sequence: !request.sequence, ..request.clone() };
         let reply = self.namespace.write_through.lookup_and_open(&request, path).await.ok()?;
         let entry = *reply.entry?;
-        if !crate::access::is_regular(&entry.attributes) {
-            return Some(declined());
-        }
         let open = reply.file?;
         let keys = [&[file_key(entry.handle.fid.into())], &keys[..]].concat();
         let found = Answer { keys, entry: Some(entry), ..Answer::default() };
-        Some(self.with_contents(&open, open.size, found).await)
+        Some(self.with_places(&open, open.size, found, wanted).await)
+    }
+
+    /// Adds the places of an open file's data to its answer, and the data if that is wanted. Closes
+    /// the file.
+    async fn with_places(
+        &self,
+        open: &FileHandle,
+        size: u64,
+        mut found: Answer,
+        wanted: Wanted,
+    ) -> Filled {
+        if size != open.size || size > CONTENTS_BYTES_MAX {
+            self.reader.close(open);
+            return if size == open.size { without_contents(found, wanted) } else { declined() };
+        }
+        found.places = Some(places_of(open, size).unwrap_or_default());
+        let has_data_at_hand = open.start.as_ref().is_some_and(|start| !start.contents.is_empty());
+        let needs_payload = match wanted {
+            Wanted::Payload => true,
+            Wanted::PlacesOrPayload => has_data_at_hand || found.known_places().is_none(),
+            Wanted::Places | Wanted::NewPlaces => false,
+        };
+        if needs_payload {
+            return self.with_contents(open, size, found).await;
+        }
+        self.reader.close(open);
+        (Answer { capability: Some(open.capability.clone()), ..found }, Rc::default())
     }
 
     /// Adds the contents of an open file to its answer, and closes the file.

@@ -9,7 +9,7 @@
 //! | `queries` | serving answers from the cache, and following the owners' recalls |
 //! | `fill` | computing an answer and its keys |
 //! | `write_back` | the same in a write-back tree |
-//! | `answer_cache` | the bounded store of answers |
+//! | `answer_cache` | the bounded store of answers, and their pages |
 //! | `directories` | the leases and holds on directories outside trees |
 
 mod answer_cache;
@@ -107,11 +107,15 @@ impl LeaseService {
                     if self.ctx.shared.annex().epoch < change.annex_epoch {
                         return Err(Failure::new(Code::Busy, "the tree's owner has an older map"));
                     }
-                    let is_held = match self.owner(partition, change.tree)? {
+                    let owner = self.owner(partition, change.tree)?;
+                    let is_held = match &owner {
                         Some(owner) => owner.change(&change).await?,
                         None => true,
                     };
-                    encode(&ChangeReply { held_ms: if is_held { owner::GRANTED_MS } else { 0 } })
+                    encode(&ChangeReply {
+                        held_ms: if is_held { owner::GRANTED_MS } else { 0 },
+                        has_absent_holder: owner.is_some_and(|it| it.has_absent_holder(change.id)),
+                    })
                 }
                 Kind::TreeFollow => {
                     let follow: Follow = decode(&request.body)?;

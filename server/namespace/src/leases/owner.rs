@@ -1,6 +1,6 @@
 //! The owner of one tree, for one tenure: grants leases, recalls keys and holds them for changes.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -10,8 +10,8 @@ use bb_cluster::Tree;
 use bb_files::FileContext;
 use bb_mutants::Mutant;
 use bb_proto::lease::{
-    Change, EVERYTHING, Follow, FollowReply, LEASE, LEASE_ID_MASK, RecallLog, WAIT_MAX, Watch,
-    WatchReply,
+    ABSENCE_MAX, Change, EVERYTHING, Follow, FollowReply, LEASE, LEASE_ID_MASK, LINGER_TIME,
+    RecallLog, Version, WAIT_MAX, Watch, WatchReply,
 };
 use bb_proto::{Code, Failure};
 use bb_runtime::Instant;
@@ -81,6 +81,8 @@ struct Hold {
     sequence: u64,
     recalled_at: Instant,
     until: Instant,
+    /// Its change has ended, so it no longer delays others.
+    lingers: bool,
 }
 
 pub(super) struct Owner {
@@ -92,6 +94,8 @@ pub(super) struct Owner {
     /// Wakes the changes.
     progress: Notify,
     grace_until: Instant,
+    /// Until then, a holder that is no longer listed may have opens of which no server knows.
+    absent_until: Cell<Instant>,
     log: RefCell<RecallLog>,
     holders: RefCell<Holders>,
     holds: RefCell<BTreeMap<u64, Hold>>,
@@ -99,6 +103,7 @@ pub(super) struct Owner {
 
 impl Owner {
     pub fn new(ctx: &FileContext, tree: &Tree, grace_until: Instant) -> Rc<Self> {
+        let had_predecessor = grace_until != Instant::ZERO;
         Rc::new(Self {
             ctx: ctx.clone(),
             tree: tree.clone(),
@@ -106,6 +111,7 @@ impl Owner {
             news: Notify::new(),
             progress: Notify::new(),
             grace_until,
+            absent_until: Cell::new(grace_until + ABSENCE_MAX * u32::from(had_predecessor)),
             log: RefCell::new(RecallLog::new(ctx.rt.random_u64().max(1))),
             holders: RefCell::default(),
             holds: RefCell::default(),
@@ -121,13 +127,22 @@ impl Owner {
 
     /// True while a write-back tree looks for open files. A lease would permit new local opens.
     fn is_suspended(&self) -> bool {
+        self.tree.write_back.is_some() && self.holds_everything()
+    }
+
+    /// True while a change holds all keys.
+    pub fn holds_everything(&self) -> bool {
         let now = self.ctx.rt.now();
-        self.tree.write_back.is_some()
-            && self
-                .holds
-                .borrow()
-                .values()
-                .any(|hold| now < hold.until && hold.keys == [EVERYTHING])
+        self.holds.borrow().values().any(|hold| now < hold.until && hold.keys.contains(&EVERYTHING))
+    }
+
+    pub fn version(&self) -> Version {
+        self.log.borrow().version()
+    }
+
+    /// True if all answers have been recalled since `version`.
+    pub fn has_recalled_all_since(&self, version: Version) -> bool {
+        !self.log.borrow().is_current(version, &[])
     }
 
     pub fn recall(&self, keys: &[u64]) {
@@ -137,6 +152,9 @@ impl Owner {
             self.log.borrow().version().sequence > before,
             "a recall has no new sequence number"
         );
+        if keys.contains(&EVERYTHING) {
+            self.checks.forget_directories();
+        }
         self.ctx.shared.process_wide.trees.recalls.fetch_add(1, Relaxed);
         self.news.notify_all();
     }
@@ -145,11 +163,21 @@ impl Owner {
     pub fn expire_holders(&self) -> bool {
         let Holders { by_id, by_sequence, .. } = &mut *self.holders.borrow_mut();
         let now = self.ctx.rt.now();
-        for (id, (sequence, _)) in by_id.extract_if(.., |_, (_, until)| *until <= now) {
+        for (id, (sequence, until)) in by_id.extract_if(.., |_, (_, until)| *until <= now) {
+            self.absent_until.update(|known| known.max(until + ABSENCE_MAX));
             by_sequence.remove(&(sequence, id));
             self.ctx.shared.process_wide.trees.expired_leases.fetch_add(1, Relaxed);
         }
         !by_id.is_empty()
+    }
+
+    /// True if a holder may have missed the recall of the change `id`.
+    pub fn has_absent_holder(&self, id: u64) -> bool {
+        let is_behind = |hold: &Hold| {
+            self.holders.borrow().by_sequence.first().is_some_and(|(seen, _)| *seen < hold.sequence)
+        };
+        self.ctx.rt.now() < self.absent_until.get()
+            || self.holds.borrow().get(&id).is_some_and(is_behind)
     }
 
     pub async fn watch(self: &Rc<Self>, watch: Watch) -> WatchReply {
@@ -201,7 +229,11 @@ impl Owner {
             return Ok(self.recall_from(change.holder, *key).await);
         }
         if change.keys.is_empty() {
-            self.holds.borrow_mut().remove(&change.id);
+            let mut holds = self.holds.borrow_mut();
+            if let Some(hold) = holds.remove(&change.id).filter(|_| change.lingers) {
+                let until = self.ctx.rt.now() + LINGER_TIME;
+                holds.insert(change.id, Hold { until, lingers: true, ..hold });
+            }
             self.progress.notify_all();
             return Ok(false);
         }
@@ -266,12 +298,14 @@ impl Owner {
         if holds.len() >= HOLDS_MAX {
             return Err(Failure::new(Code::Busy, "too many changes in the cached tree"));
         }
-        if holds.values().flat_map(|hold| &hold.keys).any(|key| change.exclusive.contains(key)) {
+        let mut in_use = holds.values().filter(|hold| !hold.lingers).flat_map(|hold| &hold.keys);
+        if in_use.any(|key| change.exclusive.contains(key)) {
             return Ok(None);
         }
         self.recall(&change.keys);
         let (keys, sequence) = (change.keys.clone(), self.log.borrow().version().sequence);
-        holds.insert(change.id, Hold { keys, sequence, recalled_at: now, until: now + LEASE });
+        let until = now + LEASE;
+        holds.insert(change.id, Hold { keys, sequence, recalled_at: now, until, lingers: false });
         Ok(Some((sequence, now)))
     }
 

@@ -13,22 +13,27 @@ use bb_files::opens::FileLocks;
 use bb_files::{FileContext, fid_of};
 use bb_mutants::Mutant;
 use bb_proto::lease::{
-    Answer, EVERYTHING, Follow, FollowReply, Query, Question, RecallLog, Version, exclusive_key,
-    owner_of,
+    Answer, EVERYTHING, Follow, FollowReply, NamedAnswer, Query, Question, RecallLog, Version,
+    Wanted, exclusive_key, owner_of,
 };
 use bb_proto::lease::{file_key, listing_key};
 use bb_proto::meta::{
     Credentials, Namespace as Request, NamespaceOp, OpAt, OpPath, SignedHandle, encode,
 };
-use bb_proto::{Capability, Code, Failure, Fid, Kind, SessionId};
+use bb_proto::{Capability, Code, Failure, Fid, Kind, LookupReply, SessionId};
 use bb_runtime::BufPool;
 use bb_transport::{Peer, Response};
-use xxhash_rust::xxh3::xxh3_128;
+use prost::Message;
 
-use super::answer_cache::{AnswerCache, Filled};
-use super::fill::{Filler, declined};
+use super::answer_cache::{AnswerCache, Filled, Key};
+use super::fill::{Filler, declined, may_be_read};
 use crate::Namespace;
 use crate::write_back::routing::Place;
+
+/// Long links and many fragments shorten a page.
+const PAGE_BYTES_MAX: usize = 64 << 10;
+/// The cache keeps the data of a file up to this size even if it has its places.
+const KEPT_BYTES_MAX: usize = 16 << 10;
 
 /// What this shard has last heard from a tree's owner.
 #[derive(Default)]
@@ -50,9 +55,27 @@ impl Follower {
         self.log.borrow().is_current(answer.version, &answer.keys)
     }
 
-    fn get(&self, cache: &RefCell<AnswerCache>, key: &[u8]) -> Option<Filled> {
+    fn get(&self, cache: &RefCell<AnswerCache>, key: &Rc<Key>) -> Option<Filled> {
         let (answer, contents) = cache.borrow_mut().get(key)?;
         self.is_current(&answer).then(|| (Answer { version: self.version(), ..answer }, contents))
+    }
+
+    /// The current answers in the page of `key`.
+    fn page(&self, cache: &RefCell<AnswerCache>, key: &Rc<Key>) -> Vec<NamedAnswer> {
+        let (keys, mut bytes) = (cache.borrow().page_of(key), 0);
+        let named = |key: &Rc<Key>| {
+            let (answer, _) = match Mutant::PageRecalledAnswers.is_active() {
+                true => cache.borrow_mut().get(key)?,
+                false => self.get(cache, key)?,
+            };
+            let answer = Answer { version: self.version(), ..answer };
+            Some(NamedAnswer { name: key.name.to_vec(), answer })
+        };
+        let fits = |named: &NamedAnswer| {
+            bytes += named.encoded_len();
+            bytes <= PAGE_BYTES_MAX
+        };
+        keys.iter().filter_map(named).take_while(fits).collect()
     }
 }
 
@@ -62,8 +85,10 @@ pub(super) struct Queries {
     namespace: Rc<Namespace>,
     filler: Filler,
     followers: RefCell<BTreeMap<u64, Rc<Follower>>>,
+    /// The answer to a lookup also has the result of an open, if a query has needed that.
     names: RefCell<AnswerCache>,
-    /// Separate, so that a pass over a training set does not evict the names.
+    /// The files that were read from the backing file system, tiny ones, and the refused opens.
+    /// They are separate, so that a pass over a training set does not evict the names.
     contents: RefCell<AnswerCache>,
     /// Admits one fill at a time for each query.
     fills: FileLocks,
@@ -90,16 +115,9 @@ impl Queries {
             Some(tree) => self.answer(tree, &query, &request).await?,
             None => declined(),
         };
-        // Root's mount shares answers with its users' own clients, but not signatures.
-        if let Some(handle) = answer.entry.as_mut().map(|entry| &mut entry.handle) {
-            handle.signature =
-                authorize::handle_signature(shared, handle.fid.into(), request.owner);
-        }
-        if let Some(proof) = &mut answer.capability {
-            // The query's session is not verified, and its id would give access to its blocks.
-            let plain =
-                Capability { session: SessionId(0), signature: [0; 16], ..(&*proof).into() };
-            *proof = (&authorize::signed(shared, plain, request.owner)).into();
+        self.sign(&mut answer, request.owner);
+        for named in &mut answer.page {
+            self.sign(&mut named.answer, request.owner);
         }
         let mut response = Response::body(encode(&answer));
         if !contents.is_empty() {
@@ -109,6 +127,26 @@ impl Queries {
             response.payload.push(buffer.freeze());
         }
         Ok(response)
+    }
+
+    /// Root's mount shares answers with its users' own clients, but not signatures.
+    fn sign(&self, answer: &mut Answer, owner: Option<u32>) {
+        let shared = &self.ctx.shared;
+        let Some(handle) = answer.entry.as_mut().map(|entry| &mut entry.handle) else { return };
+        let fid = handle.fid.into();
+        handle.signature = authorize::handle_signature(shared, fid, owner);
+        if let Some(proof) = &mut answer.capability {
+            // The query's session is not verified, and its id would give access to its blocks.
+            let plain =
+                Capability { session: SessionId(0), signature: [0; 16], ..(&*proof).into() };
+            *proof = (&authorize::signed(shared, plain, owner)).into();
+        }
+        if let Some(Ok(mut places)) = answer.known_places().map(LookupReply::decode) {
+            for (group, permission) in &mut places.groups {
+                *permission = authorize::group_permission(shared, group.pg, fid, owner);
+            }
+            answer.places = Some(places.encode());
+        }
     }
 
     /// Verifies the caller and its handle. Returns the request on whose behalf a fill runs.
@@ -165,7 +203,7 @@ impl Queries {
             }
         }
         let key = cache_key(directory, query, &request.credentials);
-        let _fill = self.fills.lock(Fid(xxh3_128(&key))).await;
+        let _fill = self.fills.lock(Fid(key.digest())).await;
         if !follower.has_reached(query.version) {
             self.follow(tree.id, &follower, None).await?;
         }
@@ -173,10 +211,13 @@ impl Queries {
             return Ok(declined());
         }
         let is_contents = query.question == Some(Question::Contents(()));
-        let cache = if is_contents { &self.contents } else { &self.names };
         let counters = &self.ctx.shared.process_wide.trees;
-        if let Some(filled) = follower.get(cache, &key) {
+        if let Some(mut filled) = self.cached(&follower, &key, query) {
             counters.hits.fetch_add(1, Relaxed);
+            // After a miss, the client is usually the one that has filled the rest of the page.
+            if query.with_page && (is_contents || query.question.is_none()) {
+                filled.0.page = follower.page(&self.names, &key);
+            }
             return Ok(filled);
         }
         counters.misses.fetch_add(1, Relaxed);
@@ -191,7 +232,7 @@ impl Queries {
         let listing =
             if is_changing { 0 } else { listing_key(directory) ^ version.term ^ version.sequence };
         let mut filled = Box::pin(self.filler.fill(request, query, directory, listing)).await?;
-        let answer = &mut filled.0;
+        let (answer, payload) = &mut filled;
         answer.version = version;
         if Mutant::LateGrant.is_active() {
             self.follow(tree.id, &follower, None).await?;
@@ -199,7 +240,7 @@ impl Queries {
         } else if answer.keys.iter().any(|key| held.contains(key)) {
             answer.keys.clear();
         }
-        if is_contents && !answer.is_declined {
+        if !payload.is_empty() {
             // A read is not atomic, so a new writer may have torn it.
             self.follow(tree.id, &follower, None).await?;
             if answer.keys.is_empty() || !follower.is_current(answer) {
@@ -207,9 +248,47 @@ impl Queries {
             }
         }
         if !answer.keys.is_empty() {
-            self.store(cache, &key, &filled);
+            self.store(&key, &filled, is_contents);
         }
         Ok(filled)
+    }
+
+    fn cached(&self, follower: &Follower, key: &Rc<Key>, query: &Query) -> Option<Filled> {
+        let named = || follower.get(&self.names, key);
+        if query.question != Some(Question::Contents(())) {
+            return named();
+        }
+        let with_payload = || follower.get(&self.contents, key);
+        let is_failure = |(answer, _): &Filled| answer.errno != 0;
+        match query.wanted() {
+            Wanted::Payload => with_payload().or_else(|| named().filter(is_failure)),
+            Wanted::PlacesOrPayload => with_payload().or_else(|| {
+                named()
+                    .filter(|(answer, _)| !may_be_read(answer) || answer.known_places().is_some())
+            }),
+            Wanted::Places => {
+                named().filter(|(answer, _)| !may_be_read(answer) || answer.places.is_some())
+            }
+            Wanted::NewPlaces => None,
+        }
+    }
+
+    fn store(&self, key: &Rc<Key>, (answer, payload): &Filled, is_contents: bool) {
+        let (mut names, mut contents) = (self.names.borrow_mut(), self.contents.borrow_mut());
+        let before = names.bytes() + contents.bytes();
+        // A lookup may succeed although the open is refused.
+        let is_refused = is_contents && answer.errno == libc::EACCES;
+        let is_on_devices = answer.known_places().is_some() && payload.len() > KEPT_BYTES_MAX;
+        if is_refused || !payload.is_empty() && !is_on_devices {
+            contents.insert(key, answer, payload.clone());
+        } else if is_contents {
+            contents.remove(key);
+        }
+        if !is_refused {
+            names.insert(key, answer, Rc::default());
+        }
+        let total = &self.ctx.shared.process_wide.trees.cached_bytes;
+        total.fetch_add((names.bytes() + contents.bytes()).wrapping_sub(before), Relaxed);
     }
 
     /// Answers a query in a write-back tree, whose records need no cache on the servers.
@@ -250,7 +329,8 @@ impl Queries {
             self.follow(tree, follower, None).await?;
         }
         if let Some(fid) = directory.map(|directory| fid_of(&directory.bfs_handle))
-            && follower.get(&self.names, &fid.0.to_le_bytes()).is_none()
+            && let key = Key::new(fid.0.to_le_bytes().into(), b"")
+            && follower.get(&self.names, &key).is_none()
         {
             // The owner's promise is cached as an empty answer.
             let reply = self.follow(tree, follower, directory).await?;
@@ -259,17 +339,9 @@ impl Queries {
             if !reply.is_checked || !follower.is_current(&promise) {
                 return Ok(false);
             }
-            self.store(&self.names, &fid.0.to_le_bytes(), &(promise, Rc::default()));
+            self.store(&key, &(promise, Rc::default()), false);
         }
         Ok(!follower.held.borrow().contains(&EVERYTHING))
-    }
-
-    fn store(&self, cache: &RefCell<AnswerCache>, key: &[u8], filled: &Filled) {
-        let mut cache = cache.borrow_mut();
-        let before = cache.bytes();
-        cache.insert(key, filled);
-        let total = &self.ctx.shared.process_wide.trees.cached_bytes;
-        total.fetch_add(cache.bytes().wrapping_sub(before), Relaxed);
     }
 
     fn follower(&self, tree: u64) -> Rc<Follower> {
@@ -323,10 +395,10 @@ fn directory_of(tree: &Tree, query: &Query) -> Option<(Fid, bool)> {
     (is_on_path && !matches!(query.question, Some(Question::List(_)))).then_some((directory, true))
 }
 
-/// The parts of a query that determine its answer.
-fn cache_key(directory: Fid, query: &Query, credentials: &Credentials) -> Vec<u8> {
-    let (name, question) = (query.name.clone(), query.question.clone());
+/// A query for contents has the key of its lookup.
+fn cache_key(directory: Fid, query: &Query, credentials: &Credentials) -> Rc<Key> {
+    let question = query.question.clone().filter(|question| *question != Question::Contents(()));
     let credentials = credentials.clone();
-    let rest = Query { tree: query.tree, credentials, name, question, ..Query::default() };
-    [&directory.0.to_le_bytes()[..], &encode(&rest)].concat()
+    let rest = Query { tree: query.tree, credentials, question, ..Query::default() };
+    Key::new([&directory.0.to_le_bytes()[..], &encode(&rest)].concat(), &query.name)
 }

@@ -5,7 +5,7 @@ use bb_partition::names::records::{Contents, Entry, Inode, NamedEntry, ROOT, Str
 use bb_proto::Failure;
 use bb_proto::meta::{Attributes, BfsHandle, Credentials, FileHandle};
 use bb_proto::qos::Payer;
-use bb_proto::write_back::{FirstData, PublishState};
+use bb_proto::write_back::{FirstData, FirstGroup, PublishState};
 use prost::{Message, Oneof};
 
 /// The most inodes in one request. Each takes up to 10 KiB in the reply.
@@ -115,6 +115,9 @@ pub struct Opening {
     pub sender: u32,
     #[prost(uint64, tag = "12")]
     pub sender_epoch: u64,
+    /// The data of a larger deferred create.
+    #[prost(message, optional, tag = "13")]
+    pub group: Option<FirstGroup>,
 }
 
 /// A call of the [`super::TreeBfs`] that the inode's host runs.
@@ -363,6 +366,9 @@ pub struct Opened {
     /// [`Opening::data`] is stored. Otherwise it never will be.
     #[prost(bool, tag = "3")]
     pub is_written: bool,
+    /// That refers to [`Opening::group`] instead.
+    #[prost(bool, tag = "4")]
+    pub has_group: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]

@@ -43,8 +43,7 @@ mod survey;
 pub(crate) mod transaction;
 pub(crate) mod view;
 
-use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::BTreeMap;
+use std::cell::{Cell, OnceCell};
 use std::ops::Deref;
 use std::rc::{Rc, Weak};
 
@@ -56,38 +55,9 @@ use bb_runtime::Instant;
 
 pub use self::bfs::TreeBfs;
 pub use self::host::NameHost;
+use crate::hints::Hints;
 use bb_files::{FileContext, fid_of};
 use bb_partition::names::records::ROOT;
-
-/// A cache of hints is emptied at this size.
-const HINTS_MAX: usize = 16_384;
-
-/// Remembers facts that a request can establish again.
-struct Hints<K, V>(RefCell<BTreeMap<K, V>>);
-
-impl<K, V> Default for Hints<K, V> {
-    fn default() -> Self {
-        Self(RefCell::default())
-    }
-}
-
-impl<K: Ord, V: Clone> Hints<K, V> {
-    fn get(&self, key: &K) -> Option<V> {
-        self.0.borrow().get(key).cloned()
-    }
-
-    fn set(&self, key: K, value: V) {
-        let mut hints = self.0.borrow_mut();
-        if hints.len() >= HINTS_MAX {
-            hints.clear();
-        }
-        hints.insert(key, value);
-    }
-
-    fn remove(&self, key: &K) {
-        self.0.borrow_mut().remove(key);
-    }
-}
 
 /// One shard's access to the write-back trees of the cluster.
 pub struct WriteBack {

@@ -25,8 +25,11 @@ const fn ticket_of(file: Fid) -> Fid {
 }
 
 impl InTree<'_> {
-    /// Handles for deferred creates in `partition`, if the caller has a cache.
-    pub fn spares(&self, partition: PartitionId, count: usize) -> Vec<Spare> {
+    /// Adds the means for `count` deferred creates in `partition`, if the caller has a cache.
+    pub fn add_spares(&self, detail: &mut TreeDetail, partition: PartitionId, count: usize) {
+        if self.request.holder == 0 {
+            return;
+        }
         let view = &self.place.view;
         let shared = &self.access.ctx.shared;
         let spare = |_| {
@@ -40,7 +43,8 @@ impl InTree<'_> {
                 capability: (&signed(shared, proof, owner)).into(),
             }
         };
-        (0..count).filter(|_| self.request.holder != 0).map(spare).collect()
+        detail.spares = (0..count).map(spare).collect();
+        detail.put_right = Some(self.access.issue(self.request, Fid(0), Rights::WRITE));
     }
 
     pub async fn create_deferred(&self, op: &OpCreate) -> Result<NamespaceReply, Failure> {
@@ -90,6 +94,7 @@ impl InTree<'_> {
             path_rule: 0,
             data: deferred.and_then(|(op, _)| op.data.clone()),
             closes: deferred.is_some_and(|(op, _)| op.closes),
+            group: deferred.and_then(|(op, _)| op.group.clone()),
             is_ahead: request.opens_ahead,
             sender: 0,
             sender_epoch: 0,
@@ -133,7 +138,7 @@ impl InTree<'_> {
                 Err(failure) => (Err(failure), None),
             },
         };
-        let Opened { mut file, mut node, is_written } = match opened {
+        let Opened { mut file, mut node, is_written, has_group } = match opened {
             Err(failure) if failure.kind() == Code::StaleFile && existing.is_none() => {
                 // A second create would undo that removal, which has followed this call's effect.
                 let why = "the file was created, but removed before it could be opened";
@@ -163,6 +168,7 @@ impl InTree<'_> {
         node.attributes.links = node.attributes.links.max(is_reopen.into());
         (detail.is_created, detail.is_written) =
             (existing.is_none(), existing.is_none() && is_written);
+        detail.has_group = has_group;
         let entry = self.entry(&node).await?;
         Ok(Some(NamespaceReply {
             attributes: Some(entry.attributes),
@@ -266,7 +272,7 @@ impl InTree<'_> {
         if let Some((partition, stripe)) =
             slot.filter(|(_, stripe)| stripe.holder == self.request.holder)
         {
-            detail.spares = self.spares(partition, if deferred.is_some() { 1 } else { 2 });
+            self.add_spares(&mut detail, partition, if deferred.is_some() { 1 } else { 2 });
             detail.stripes = stripe.partitions;
         }
         Ok((committed, detail, existing))

@@ -358,7 +358,7 @@ impl InTree<'_> {
         // An earlier attempt may have had another holder.
         detail.is_created = !committed.is_earlier;
         if mode & libc::S_IFMT == libc::S_IFDIR {
-            detail.spares = self.spares(place.view.home(committed.result), 2);
+            self.add_spares(detail, place.view.home(committed.result), 2);
         }
         Ok(reply)
     }

@@ -1,75 +1,119 @@
-//! Keeps trees in place: no rename or link crosses a boundary, and no root or ancestor moves.
+//! Renames and links that cross the boundary of a tree, and the moves of roots. See invariant 21
+//! (cached trees).
 
-use bb_bfs::anchor;
-use bb_cluster::Annex;
-use bb_files::context::to_failure;
+use std::time::Duration;
+
 use bb_files::fid_of;
-use bb_files::holds::has_other_names;
+use bb_files::holds::{Affected, Whereabouts};
+use bb_mutants::Mutant;
 use bb_partition::session::NamespaceIntent;
-use bb_proto::Failure;
-use bb_proto::meta::{Credentials, NamespaceOp};
+use bb_proto::lease::{EVERYTHING, file_key};
+use bb_proto::meta::{BfsHandle, NamespaceOp, encode};
+use bb_proto::tree::TreeMoved;
+use bb_proto::{Code, Failure, Kind, ServiceClass};
+use bb_transport::Outgoing;
 
 use super::WriteThrough;
+use super::directory_leases::is_directory;
 use crate::access::crosses_boundary;
 
+/// The end of a tree waits for its holders, and for any failover meanwhile.
+const FOLLOW_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The files that an operation may take from their place.
+fn displaced(intent: &NamespaceIntent) -> Vec<&BfsHandle> {
+    match intent.request.op {
+        Some(NamespaceOp::Rmdir(_) | NamespaceOp::Rename(_)) if intent.source != intent.victim => {
+            intent.source.iter().chain(&intent.victim).collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
 impl WriteThrough {
-    /// Fails with `EBUSY` or `EXDEV` if a tree forbids the operation.
-    pub(super) async fn check_boundaries(&self, intent: &NamespaceIntent) -> Result<(), Failure> {
-        let (annex, caller) = (self.ctx.shared.annex(), &intent.request.credentials);
-        let (from, to) = match (&intent.request.op, &intent.source) {
-            _ if annex.trees.is_empty() || intent.source == intent.victim => return Ok(()),
-            (Some(NamespaceOp::Rmdir(_)), _) => return check_movable(&annex, intent),
-            (Some(NamespaceOp::Rename(op)), _) => {
-                check_movable(&annex, intent)?;
-                if directory_of(&op.from) == directory_of(&op.to) {
-                    return Ok(());
+    /// The cached trees whose root an operation moves or removes, itself or with an ancestor.
+    ///
+    /// # Errors
+    /// `EBUSY` if a tree must stay in place.
+    pub(super) async fn displaced_trees(
+        &self,
+        intent: &NamespaceIntent,
+    ) -> Result<Vec<u64>, Failure> {
+        let (annex, mut ids) = (self.ctx.shared.annex(), Vec::new());
+        for file in displaced(intent) {
+            for tree in annex.trees_through(fid_of(file)) {
+                if tree.write_back.is_some() || !Box::pin(self.do_all_know_moves()).await? {
+                    let tree = tree.name_for(intent.request.credentials.uid);
+                    let why = format!("turn off {tree} first, with `bbctl tree off`");
+                    return Err(Failure::errno(libc::EBUSY, why));
                 }
-                (self.real_directory(caller, &op.from).await?, &op.to)
+                ids.push(tree.id);
             }
-            (Some(NamespaceOp::Link(op)), _) if op.no_follow && op.from.contains(&b'/') => {
-                (self.real_directory(caller, &op.from).await?, &op.to)
+        }
+        Ok(ids)
+    }
+
+    /// Registers those trees at their new paths, or ends them.
+    pub(super) async fn follow_displaced_trees(&self, intent: &NamespaceIntent) {
+        let (shared, uid) = (&self.ctx.shared, intent.request.credentials.uid);
+        for directory in displaced(intent) {
+            let map = shared.map();
+            let is_above_tree = shared.annex().trees_through(fid_of(directory)).next().is_some();
+            let Some(node) = map.node(shared.node).filter(|_| is_above_tree) else { continue };
+            let body = encode(&TreeMoved { directory: Some(directory.clone()), uid });
+            let request =
+                Outgoing::new(Kind::TreeMoved, ServiceClass::Client, FOLLOW_TIMEOUT, body);
+            if let Err(error) = self.ctx.caller.call(&node.address.as_str().into(), request).await {
+                // The owner stops caching when it finds the root missing.
+                tracing::warn!(%error, "a cached tree has not followed its root; start it again");
             }
-            (Some(NamespaceOp::Link(op)), Some(file)) => match self.ctx.locate(file).await {
-                Some((path, found)) if !has_other_names(&found) => (path, &op.to),
-                // The caller's name for the file is unknown, so a refusal could hit any link. Each
-                // change of such a file recalls it in all trees.
-                _ => return Ok(()),
-            },
-            _ => return Ok(()),
-        };
-        if annex.tree_of(&from) == annex.tree_of(&self.real_directory(caller, to).await?) {
+        }
+    }
+
+    /// Adds the keys for a rename or link that may bring `files` from one place into other trees.
+    ///
+    /// # Errors
+    /// `EXDEV` if they must not go there.
+    pub(super) async fn add_crossing(
+        &self,
+        [from, to]: [&Whereabouts; 2],
+        files: &[&BfsHandle],
+        affected: &mut Affected,
+    ) -> Result<(), Failure> {
+        let is_known = from.is_known && to.is_known;
+        if is_known && from.trees == to.trees {
             return Ok(());
         }
-        Err(crosses_boundary())
+        let annex = self.ctx.shared.annex();
+        let trees = [&from.trees[..], &to.trees].concat();
+        let is_write_back = |id: &u64| annex.tree(*id).is_some_and(|it| it.write_back.is_some());
+        if trees.iter().any(is_write_back) || is_known && !self.do_all_know_moves().await? {
+            return Err(crosses_boundary());
+        }
+        affected.linger();
+        let mut may_move_directory = files.is_empty();
+        for file in files {
+            affected.add(&trees, file_key(fid_of(file)));
+            let found = self.ctx.bfs.stat(file).await;
+            may_move_directory |= found.as_ref().map_or(true, is_directory);
+        }
+        // No key covers the names below a directory's subdirectories.
+        if may_move_directory && !Mutant::KeepMovedDirectory.is_active() {
+            affected.add(&trees, EVERYTHING);
+        }
+        Ok(())
     }
 
-    /// The directory of the last name in `path`, which may be anchored or have symbolic links.
-    async fn real_directory(&self, caller: &Credentials, path: &[u8]) -> Result<Vec<u8>, Failure> {
-        let directory = match anchor::split(path) {
-            Ok(Some((base, _))) => base,
-            _ => {
-                let found = self.ctx.bfs.lookup(caller, directory_of(path), false).await;
-                self.check_found(found).await?.bfs_handle
+    /// False while a primary has protocol 21, and assumes that no file changes its tree.
+    async fn do_all_know_moves(&self) -> Result<bool, Failure> {
+        let epoch = self.ctx.shared.map().epoch;
+        if self.moves_known_at.get() != epoch {
+            match self.ctx.broadcast(Kind::TreeMoved, &TreeMoved::default()).await {
+                Err(failure) if failure.kind() == Code::Unsupported => return Ok(false),
+                result => result?,
             }
-        };
-        let path = self.ctx.retry_if_stale(|| self.ctx.bfs.path_of(&directory)).await;
-        path.map(Option::unwrap_or_default).map_err(|error| to_failure(&error))
+            self.moves_known_at.set(epoch);
+        }
+        Ok(true)
     }
-}
-
-fn check_movable(annex: &Annex, intent: &NamespaceIntent) -> Result<(), Failure> {
-    let mut changed = intent.source.iter().chain(&intent.victim);
-    changed.find_map(|file| annex.trees_through(fid_of(file)).next()).map_or(Ok(()), |tree| {
-        let tree = tree.name_for(intent.request.credentials.uid);
-        let why = format!("turn off {tree} first, with `bbctl tree off`");
-        Err(Failure::errno(libc::EBUSY, why))
-    })
-}
-
-/// The directory that holds the last name of `path`.
-fn directory_of(mut path: &[u8]) -> &[u8] {
-    while let Some(shorter) = path.strip_suffix(b"/").or_else(|| path.strip_suffix(b"/.")) {
-        path = shorter;
-    }
-    path.iter().rposition(|byte| *byte == b'/').map_or(b"/", |at| &path[..at.max(1)])
 }

@@ -251,6 +251,7 @@ impl WriteThrough {
                     || matches!(request.op, Some(NamespaceOp::Open(OpOpen { reopen: None, .. })))),
             sender: self.access.open_sender(request, rights),
             sender_epoch: self.ctx.shared.map().epoch,
+            is_for_absent_holders: false,
         };
         let file =
             self.ctx.call_file(Kind::FileOpen, fid, &message).await.map_err(retry_if_late)?;

@@ -165,11 +165,16 @@ impl WriteThrough {
             return Ok(intent);
         }
         abort(partition, tenure, op_id).await?;
-        // The operation may have begun as the rename of a file, which takes no hold. A link does not
-        // hold the name of its source, and has recalled only the file that had it.
-        let is_link = matches!(intent.request.op, Some(NamespaceOp::Link(_)));
+        // The operation may have begun as the rename of a file, which takes no hold. A rename or link
+        // has recalled only the file that it was to bring into another directory.
+        let moves_another = match &intent.request.op {
+            Some(NamespaceOp::Rename(op)) => {
+                files[0] != intent.source.as_ref() || op.flags & libc::RENAME_EXCHANGE != 0
+            }
+            op => matches!(op, Some(NamespaceOp::Link(_))),
+        };
         if changes_subdirectories(&intent.request, &found) && self.holds_directories()
-            || is_link && self.ctx.has_trees()
+            || moves_another && self.ctx.has_trees()
         {
             return Err(Failure::new(Code::Busy, "the name has changed during the operation"));
         }
@@ -264,7 +269,10 @@ impl WriteThrough {
             self.outwait_leases().await;
         }
         let result = match outcome {
-            Ok(Some(done)) => Ok((done, Removed::Unknown)),
+            Ok(Some(done)) => {
+                Box::pin(self.follow_displaced_trees(&intent)).await;
+                Ok((done, Removed::Unknown))
+            }
             Ok(None) if !is_retried && is_unlink(&intent) => {
                 // The client may have its reply. If a power cut has restored the name since, the file
                 // may have new data.
@@ -494,18 +502,23 @@ impl WriteThrough {
         is_held: bool,
         has_called: &Cell<bool>,
     ) -> Result<(NamespaceReply, Removed), Failure> {
-        self.check_boundaries(intent).await?;
         let tenure = partition.tenure();
         if !self.ctx.has_trees() && !is_held {
             return self.call_in_turn(partition, tenure, op_id, intent, has_called).await;
         }
-        let files = NamedFiles::of(intent);
+        let files = NamedFiles::of(intent, self.displaced_trees(intent).await?);
         let call = async |mut intent| {
             if is_held || files.has_waited.get() || has_called.get() {
                 intent = self.update_intent(partition, tenure, op_id, intent).await?;
             }
+            if files.has_absent_holder.get() {
+                Box::pin(self.open_for_absent_holders(&intent)).await?;
+            }
             let had_called = has_called.get();
             let result = self.call_in_turn(partition, tenure, op_id, &intent, has_called).await;
+            if !files.displaced_trees.is_empty() {
+                Box::pin(self.follow_displaced_trees(&intent)).await;
+            }
             if result.as_ref().is_err_and(|failure| failure.kind() == Code::StaleFile)
                 && self.has_lost_directory(intent.request).await
             {

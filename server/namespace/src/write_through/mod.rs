@@ -16,7 +16,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | `exactly_once` | logged operations: unlink, rename, mkdir, rmdir, links, exclusive create |
-//! | `boundaries` | the renames and removals that trees forbid |
+//! | `boundaries` | renames and links that cross the boundary of a tree, and moves of roots |
 //! | `recalls`, `answers` | changes and queries in cached trees |
 //! | `directory_leases` | lookups that take leases, and the changes that wait for them |
 //! | `entries` | stat and lookup, of one name or many |
@@ -54,16 +54,18 @@ mod replacements;
 mod rotations;
 mod temporary;
 
+use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bb_files::FileContext;
+use bb_files::holds::Whereabouts;
 use bb_partition::session::{
     OperationRecord, SessionChange, SessionMutation, SessionOutcome, StoredReply,
 };
 use bb_partition::{Mutation, Partition};
 use bb_proto::meta::{Namespace as Request, NamespaceOp, NamespaceReply, OpOpen};
-use bb_proto::{Failure, ServiceClass, SessionId};
+use bb_proto::{Failure, Fid, ServiceClass, SessionId};
 
 use self::create::needs_blanket_intent;
 use self::directory_leases::may_change_directory;
@@ -74,6 +76,7 @@ use self::replacements::Replacements;
 use self::rotations::Rotations;
 use crate::access::FileAccess;
 use crate::duplicates::{Duplicates, OperationId, is_retryable};
+use crate::hints::Hints;
 
 /// The back end for default directories and cached trees.
 pub(crate) struct WriteThrough {
@@ -84,6 +87,10 @@ pub(crate) struct WriteThrough {
     listings: ListingCache,
     replacements: Replacements,
     rotations: Rotations,
+    /// The trees of the directories with recent changes, and the epoch of the annex.
+    locations: Hints<Fid, (u64, Whereabouts)>,
+    /// The epoch of the last map whose primaries all let files move between cached trees.
+    moves_known_at: Cell<u64>,
 }
 
 impl WriteThrough {
@@ -95,6 +102,8 @@ impl WriteThrough {
             listings: ListingCache::new(ctx.rt.clone()),
             replacements: Replacements::default(),
             rotations: Rotations::default(),
+            locations: Hints::default(),
+            moves_known_at: Cell::new(0),
             ctx,
         })
     }

@@ -6,19 +6,29 @@
 //! directory leases come here.
 
 use std::cell::Cell;
+use std::time::Duration;
 
 use bb_bfs::anchor::{anchored, is_anchored, is_name, split};
 use bb_files::context::to_failure;
 use bb_files::fid_of;
-use bb_files::holds::{Affected, has_other_names};
+use bb_files::holds::{Affected, Whereabouts, has_other_names};
+use bb_files::stamp::stamp_of;
+use bb_mutants::Mutant;
 use bb_partition::session::NamespaceIntent;
 use bb_proto::lease::{EVERYTHING, file_key, listing_key, name_key};
-use bb_proto::meta::{BfsHandle, Namespace as Request, NamespaceOp, NamespaceReply};
-use bb_proto::{Code, Failure, SessionId, partition_of_session};
+use bb_proto::meta::{
+    BfsHandle, FileHandle, FileOpen, Namespace as Request, NamespaceOp, NamespaceReply,
+};
+use bb_proto::{Code, Failure, Fid, Kind, SessionId, partition_of_session};
 use futures_util::future::{FutureExt, LocalBoxFuture};
 
 use super::WriteThrough;
+use crate::access::is_regular;
 use crate::duplicates::is_retryable;
+
+/// The changes in one directory share the search for its tree. Each has at least half of
+/// [`bb_proto::lease::LOCATION_TIME`] left.
+const LOCATION_REUSE_TIME: Duration = Duration::from_millis(500);
 
 /// Runs an operation with the anchored form of its request.
 type Run<'a, T> = &'a dyn Fn(Request) -> LocalBoxFuture<'a, Result<T, Failure>>;
@@ -30,17 +40,22 @@ pub(super) struct NamedFiles<'a> {
     handles: Vec<&'a BfsHandle>,
     /// True for the unlink of a file's only name.
     is_only_name: bool,
+    /// The cached trees whose root it moves or removes.
+    pub displaced_trees: Vec<u64>,
     /// Set if the operation has waited for a recall, so that its names may have other files.
     pub has_waited: Cell<bool>,
+    /// Set if a holder may have missed that recall, and so may have the files open.
+    pub has_absent_holder: Cell<bool>,
 }
 
 impl<'a> NamedFiles<'a> {
-    pub fn of(intent: &'a NamespaceIntent) -> Self {
+    pub fn of(intent: &'a NamespaceIntent, displaced_trees: Vec<u64>) -> Self {
         let is_unlink = matches!(intent.request.op, Some(NamespaceOp::Unlink(_)));
         Self {
             handles: intent.source.iter().chain(&intent.victim).collect(),
             is_only_name: is_unlink && intent.links.is_some_and(|count| count.links == 1),
-            has_waited: Cell::new(false),
+            displaced_trees,
+            ..Self::default()
         }
     }
 }
@@ -137,15 +152,24 @@ impl WriteThrough {
         let files = &named.handles;
         let (mut request, mut affected) = (original.clone(), Affected::default());
         let linked = files.first().filter(|_| matches!(request.op, Some(NamespaceOp::Link(_))));
+        // The linked file, and the directories of the changed names.
+        let mut places: Vec<(Fid, Whereabouts)> = Vec::new();
         if let Some(file) = linked {
-            affected.add(&self.ctx.trees_of(file).await, file_key(fid_of(file)));
+            let found = self.ctx.trees_of(file).await;
+            affected.relies_on(file, &found);
+            affected.add(&found.trees, file_key(fid_of(file)));
+            places.push((fid_of(file), found));
         }
         let mut names = Vec::new();
         let paths = request.op.iter_mut().flat_map(NamespaceOp::paths_mut).flatten();
         for path in paths.skip(linked.is_some().into()) {
             let Some((directory, name)) = self.split_name(original, path).await? else { continue };
             *path = anchored(&directory, &name);
-            let (fid, trees) = (fid_of(&directory), self.trees_listing(&directory).await);
+            let fid = fid_of(&directory);
+            if places.last().is_none_or(|(last, _)| *last != fid) {
+                places.push((fid, self.trees_listing(&directory, &mut affected).await));
+            }
+            let trees = places[places.len() - 1].1.trees.clone();
             affected.add(&trees, listing_key(fid));
             match trees[..] {
                 [tree] => affected.add_exclusive(tree, name_key(fid, &name)),
@@ -158,14 +182,68 @@ impl WriteThrough {
                 names.push((path.clone(), trees));
             }
         }
+        if let [(_, from), (_, to)] = &places[..] {
+            Box::pin(self.add_crossing([from, to], files, &mut affected)).await?;
+        }
+        if matches!(request.op, Some(NamespaceOp::Rename(_) | NamespaceOp::Rmdir(_))) {
+            // A slow rename also recalls this if its directories change their trees meanwhile.
+            affected.add(&named.displaced_trees, EVERYTHING);
+        }
+        if !named.displaced_trees.is_empty() {
+            affected.linger();
+        }
         let is_affected = !affected.is_empty();
         let change = async {
             // The names are held, so they keep their files from here on.
             let further = self.files_at(&names, files).await?;
             named.has_waited.set(is_affected || !further.is_empty());
-            self.ctx.hold(further, self.run_anchored(original, request, run)).await
+            let change = self.run_anchored(original, request, run);
+            self.ctx.hold_for_removal(further, &named.has_absent_holder, change).await
         };
-        self.ctx.hold(affected, change).await
+        self.ctx.hold_for_removal(affected, &named.has_absent_holder, change).await
+    }
+
+    /// Opens the files of an unlink or a rename on behalf of the holders that have missed its recall.
+    /// A file that is only moved may leave the tree, and be removed without another recall.
+    pub(super) async fn open_for_absent_holders(
+        &self,
+        intent: &NamespaceIntent,
+    ) -> Result<(), Failure> {
+        let request = &intent.request;
+        if !matches!(request.op, Some(NamespaceOp::Unlink(_) | NamespaceOp::Rename(_)))
+            || Mutant::ForgetAbsentHolder.is_active()
+        {
+            return Ok(());
+        }
+        let open = async |file: &BfsHandle| {
+            let found = self.ctx.retry_if_stale(|| self.ctx.bfs.stat(file)).await;
+            let found = found.map_err(|error| to_failure(&error))?;
+            if !is_regular(&found) {
+                return Ok(());
+            }
+            let open = FileOpen {
+                fid: fid_of(file).into(),
+                bfs_handle: file.clone(),
+                session: request.session,
+                stamp: stamp_of(&found),
+                open_id: self.ctx.rt.random_u64().max(1),
+                ctime_ns: found.ctime_ns,
+                tick: request.sent_tick,
+                file_owner: Some((&found).into()),
+                admits_quarantined: true,
+                is_for_absent_holders: true,
+                ..FileOpen::default()
+            };
+            self.ctx.call_file::<_, FileHandle>(Kind::FileOpen, fid_of(file), &open).await.map(drop)
+        };
+        for file in intent.source.iter().chain(&intent.victim) {
+            match open(file).await {
+                // The operation itself finds out that the file is gone.
+                Err(failure) if failure.kind() == Code::StaleFile => {}
+                result => result?,
+            }
+        }
+        Ok(())
     }
 
     /// Recalls the keys of an in-doubt operation, whose call may have outlasted its server's hold.
@@ -219,14 +297,26 @@ impl WriteThrough {
         Ok(Some((self.check_found(found).await?.bfs_handle, name.to_vec())))
     }
 
-    /// The trees that may have cached a directory's names. In an ancestor, the only cached name is
-    /// one that cannot change.
-    async fn trees_listing(&self, directory: &BfsHandle) -> Vec<u64> {
-        let fid = fid_of(directory);
-        if self.ctx.shared.annex().trees_through(fid).any(|tree| tree.root() != fid) {
-            return Vec::new();
+    /// The trees that may have cached a directory's names. In an ancestor, the only cached name leads
+    /// to the root, and its change recalls everything.
+    async fn trees_listing(&self, directory: &BfsHandle, affected: &mut Affected) -> Whereabouts {
+        let (fid, annex, now) = (fid_of(directory), self.ctx.shared.annex(), self.ctx.rt.now());
+        if annex.trees_through(fid).any(|tree| tree.root() != fid) {
+            return Whereabouts { trees: Vec::new(), is_known: true, found_at: now };
         }
-        self.ctx.trees_of(directory).await
+        let is_recent = |(epoch, found): &(u64, Whereabouts)| {
+            *epoch == annex.epoch && found.is_known && now < found.found_at + LOCATION_REUSE_TIME
+        };
+        let found = match self.locations.get(&fid).filter(is_recent) {
+            Some((_, found)) => found,
+            None => {
+                let found = self.ctx.trees_of(directory).await;
+                self.locations.set(fid, (annex.epoch, found.clone()));
+                found
+            }
+        };
+        affected.relies_on(directory, &found);
+        found
     }
 
     /// The further keys of the files at `names`: those that have replaced an `expected` file, and

@@ -142,6 +142,8 @@ struct Shared {
     mount_point: RefCell<Tree>,
     mounted: Cell<bool>,
     faults: Cell<BfsFaults>,
+    /// The number of one call, and its delay.
+    delayed: Cell<(u64, Duration)>,
     counts: Cell<BfsFaultCounts>,
     replaced: Cell<bool>,
     locks: RefCell<Locks>,
@@ -207,6 +209,7 @@ impl SimBfs {
                 mount_point: RefCell::new(Tree::new([0; 16])),
                 mounted: Cell::new(true),
                 faults: Cell::default(),
+                delayed: Cell::default(),
                 counts: Cell::default(),
                 replaced: Cell::new(false),
                 locks: RefCell::default(),
@@ -276,6 +279,11 @@ impl SimBfs {
     /// Sets the fault rates for future calls.
     pub fn set_faults(&self, faults: BfsFaults) {
         self.shared.faults.set(faults);
+    }
+
+    /// Delays the call that follows the next `skipped` ones.
+    pub fn delay_call(&self, skipped: u64, delay: Duration) {
+        self.shared.delayed.set((self.counts().calls + skipped + 1, delay));
     }
 
     /// How often each fault occurred.
@@ -429,6 +437,10 @@ impl Shared {
     ) -> Result<T, BfsError> {
         let faults = self.faults.get();
         self.count(|counts| counts.calls += 1);
+        let (delayed_call, delay) = self.delayed.get();
+        if delayed_call == self.counts.get().calls {
+            self.rt.sleep(delay).await;
+        }
         self.wait_up_to(faults.latency_max).await;
         if self.hits(faults.hang_ppm) {
             self.count(|counts| counts.hung += 1);

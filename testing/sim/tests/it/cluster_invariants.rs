@@ -40,6 +40,8 @@ mod times;
 mod transfers;
 mod tree_cache;
 mod tree_leases;
+mod tree_moves;
+mod tree_pages;
 mod tree_registry;
 mod unfinished;
 mod usage;

@@ -4,16 +4,35 @@ use bb_partition::Mutation;
 use bb_partition::names::records::{Contents, Inode};
 use bb_partition::pg::mutation::{PgMutation, PgOutcome};
 use bb_proto::meta::{BfsStamp, FileHandle, FileOpen};
-use bb_proto::write_back::{DEFERRED_BYTES_MAX, FirstData};
+use bb_proto::write_back::{DEFERRED_BYTES_MAX, FIRST_DATA_BYTES_MAX, FirstData, FirstGroup};
 use bb_proto::{
-    Capability, Code, Commit, Failure, Fragment, OpId, PgBody, PgDescriptor, Rights, ServiceClass,
-    TruncateEpoch,
+    Capability, Code, Commit, Failure, Fragment, OpId, PgBody, PgDescriptor, Reader, Rights,
+    ServiceClass, SessionId, TruncateEpoch,
 };
 
 use super::Hosted;
 use crate::write_back::bfs::FIXED_CTIME_NS;
 use crate::write_back::data_is_gone;
 use crate::write_back::messages::{Opened, Opening};
+
+/// The data of a deferred create.
+struct FirstContents<'a> {
+    descriptor: PgDescriptor,
+    len: u32,
+    mtime_ns: i64,
+    /// The bytes of an inline group.
+    payload: &'a [u8],
+}
+
+impl FirstContents<'_> {
+    fn of_group(group: &FirstGroup) -> Option<Self> {
+        let FirstGroup { len, mtime_ns, .. } = *group;
+        let descriptor = PgDescriptor::decode(&mut Reader::new(&group.descriptor)).ok()?;
+        let len_max = descriptor.data_bytes().min(DEFERRED_BYTES_MAX as u64);
+        let is_valid = !descriptor.members().is_empty() && u64::from(len) <= len_max;
+        is_valid.then_some(Self { descriptor, len, mtime_ns, payload: &[] })
+    }
+}
 
 impl Hosted {
     pub(super) async fn open(&self, opening: &Opening) -> Result<Opened, Failure> {
@@ -57,7 +76,7 @@ impl Hosted {
         (file, is_written): (FileHandle, bool),
     ) -> Result<Opened, Failure> {
         let node = self.describe(opening.inode, self.live_inode(opening.inode)?, None);
-        Ok(Opened { file, node, is_written })
+        Ok(Opened { file, node, is_written, has_group: opening.group.is_some() })
     }
 
     /// Returns the open, and whether its data is stored. The caller holds the lifetime lock.
@@ -103,41 +122,67 @@ impl Hosted {
             files.close(&self.partition, fid, opening.open_id);
             return Err(failure);
         }
-        if let Some(data) = &opening.data {
-            is_written = self.store(data, &file).await?;
+        let contents = match (&opening.data, &opening.group) {
+            (Some(data), _) => Some(self.inline_contents(data, SessionId(opening.session))),
+            (None, group) => group.as_ref().map(FirstContents::of_group),
+        };
+        if let Some(contents) = contents {
+            is_written = self.store(contents, &file).await?;
             file.size = files.records.state_of(&self.partition, fid).size;
             file.start = None;
         }
-        if opening.closes && is_written {
+        if is_written && opening.group.as_ref().map_or(opening.closes, |group| group.closes) {
             files.close(&self.partition, fid, opening.open_id);
         }
         Ok((file, is_written))
     }
 
-    /// Commits the data of a deferred create. Returns false if the client must write it again.
-    async fn store(&self, data: &FirstData, file: &FileHandle) -> Result<bool, Failure> {
+    fn inline_contents<'a>(
+        &self,
+        data: &'a FirstData,
+        session: SessionId,
+    ) -> Option<FirstContents<'a>> {
+        let payload = Some(&data.bytes[..]).filter(|bytes| bytes.len() <= FIRST_DATA_BYTES_MAX)?;
+        let len = u32::try_from(payload.len()).ok()?;
+        let pg = data.pg(session, self.partition.id());
+        let descriptor = PgDescriptor { pg, body: PgBody::Inline { len, crc: data.crc } };
+        Some(FirstContents { descriptor, len, mtime_ns: data.mtime_ns, payload })
+    }
+
+    /// Commits the data of a deferred create, which is `None` if it is invalid. Returns false if the
+    /// client must write it again.
+    async fn store(
+        &self,
+        contents: Option<FirstContents<'_>>,
+        file: &FileHandle,
+    ) -> Result<bool, Failure> {
         let granted = Capability::from(&file.capability);
-        let len =
-            u32::try_from(data.bytes.len()).ok().filter(|_| granted.rights.allows(Rights::WRITE));
-        let Some(len) = len.filter(|len| (1..=DEFERRED_BYTES_MAX).contains(&(*len as usize)))
+        let is_permitted = |FirstContents { descriptor, len, .. }: &FirstContents<'_>| {
+            granted.rights.allows(Rights::WRITE)
+                && (descriptor.pg.session, descriptor.pg.home)
+                    == (granted.session, self.partition.id())
+                && *len > 0
+        };
+        let Some(FirstContents { descriptor, len, mtime_ns, payload }) =
+            contents.filter(is_permitted)
         else {
             return Err(Failure::new(Code::Invalid, "the create cannot carry this data"));
         };
-        let pg = data.pg(granted.session, self.partition.id());
+        let pg = descriptor.pg;
         let commit = Commit {
             capability: Capability::server(granted.fid),
             epoch: TruncateEpoch(file.epoch),
             size_raise: len.into(),
-            mtime_ns: data.mtime_ns,
+            mtime_ns,
             closes: 0,
             stage: OpId(0),
             packed: Vec::new(),
-            descriptor: PgDescriptor { pg, body: PgBody::Inline { len, crc: data.crc } },
+            descriptor,
             participants: Vec::new(),
             fragments: vec![Fragment { offset: 0, pg_offset: 0, len }],
         };
         let partitions = &self.host.partitions;
-        match partitions.commit(&self.partition, commit, &data.bytes, ServiceClass::Client).await {
+        match partitions.commit(&self.partition, commit, payload, ServiceClass::Client).await {
             Ok(_) => Ok(true),
             Err(failure) if matches!(failure.kind(), Code::Busy | Code::Fenced) => Err(failure),
             // A repetition of this request must not store the data after the client's next write.

@@ -11,8 +11,11 @@ use super::{ANCESTOR, Race, TREE};
 use crate::check::linearizable::Op;
 use crate::workload::ClientHost;
 
-const FILES: [&str; 4] = ["/top/tree/a", "/top/tree/b", "/top/tree/d/a", "/top/tree/e/a"];
-const DIRECTORIES: [&str; 2] = ["/top/tree/d", "/top/tree/e"];
+/// Renames and links also cross the boundary of a cached tree.
+const FILES: [&str; 5] =
+    ["/top/tree/a", "/top/tree/b", "/top/tree/d/a", "/top/tree/e/a", "/top/o/a"];
+const DIRECTORIES: [&str; 5] =
+    ["/top/tree/d", "/top/tree/e", "/top/tree/d", "/top/tree/e", "/top/o"];
 /// In a write-back tree, directories also split and move into each other.
 const MORE_FILES: [&str; 8] = [
     "/top/tree/a",

@@ -131,8 +131,8 @@ fn small_files_take_few_calls_on_the_file_system_beside_trees() {
         ("no tree", [53, 23, 43, 83, 23, 43, 43]),
         // A symbolic link in an absolute path could lead into the tree.
         ("write-back", [53, 23, 43, 103, 43, 63, 43]),
-        // A change must confirm that its directory is outside the tree.
-        ("cached", [73, 23, 43, 83, 23, 43, 63]),
+        // The changes in one directory share the search for its tree.
+        ("cached", [55, 23, 43, 83, 23, 43, 45]),
     ];
     for (tree, bounds) in BOUNDS {
         simulate(async |world, client| {

@@ -4,6 +4,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bb_client::{Client, File, Lock, LockOwner, Place, TreeCache};
+use bb_mutants::Mutant;
 use bb_proto::lease::LEASE;
 use bb_proto::meta::Credentials;
 use bb_sim::world::World;
@@ -12,23 +13,23 @@ use futures_util::future::select;
 use super::{FLAGS, bytes_of, client, in_cluster};
 
 const FILE: &[u8] = b"/a/t/d/f";
-const SECOND: Duration = Duration::from_secs(1);
+pub const SECOND: Duration = Duration::from_secs(1);
 
-fn user(client: &Client, uid: u32) -> Client {
+pub fn user(client: &Client, uid: u32) -> Client {
     client.acting_as(Credentials { uid, gid: uid, ..Credentials::default() })
 }
 
-async fn connect(world: &World) -> Client {
+pub async fn connect(world: &World) -> Client {
     user(&client(world).await.client, 0)
 }
 
-async fn put(client: &Client, path: &[u8], bytes: &[u8]) {
+pub async fn put(client: &Client, path: &[u8], bytes: &[u8]) {
     let file = client.open(path, FLAGS, 0o644).await.expect("created");
     file.pwrite(bytes, 0).await.expect("written");
     file.close().await.expect("closed");
 }
 
-async fn contents(file: &File) -> Vec<u8> {
+pub async fn contents(file: &File) -> Vec<u8> {
     let mut bytes = vec![0; 100_000];
     let len = file.pread(&mut bytes, 0).await.expect("read");
     bytes[..len].to_vec()
@@ -45,7 +46,7 @@ async fn local_open(world: &World, client: &Client) -> File {
 }
 
 /// Runs a test with the tree /a/t, a client without a cache, and one with a cache.
-fn in_tree(test: impl AsyncFnOnce(&World, &Client, &Client)) {
+pub fn in_tree<T>(test: impl AsyncFnOnce(&World, &Client, &Client) -> T) -> T {
     in_cluster(4, async |world| {
         let (plain, holder) = (connect(&world).await, connect(&world).await);
         plain.set_tree_cache(TreeCache::new(0));
@@ -56,8 +57,20 @@ fn in_tree(test: impl AsyncFnOnce(&World, &Client, &Client)) {
         plain.cache_tree(b"/a/t").await.expect("a tree");
         // No file is cacheable while clients may still reclaim their opens.
         world.rt.sleep(bb_server::node::SESSION_LEASE).await;
-        test(&world, &plain, &holder).await;
-    });
+        test(&world, &plain, &holder).await
+    })
+}
+
+/// Checks that `is_right` holds, and that it does not with each of the `mutants`.
+pub fn detects(mutants: &[Mutant], is_right: impl Fn() -> bool) {
+    assert!(is_right());
+    #[cfg(feature = "mutants")]
+    for mutant in mutants {
+        let _injection = mutant.inject();
+        assert!(!is_right(), "{mutant:?}");
+    }
+    #[cfg(not(feature = "mutants"))]
+    let _ = mutants;
 }
 
 /// The results of the read-only calls on a path.

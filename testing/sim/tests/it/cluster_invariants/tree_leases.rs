@@ -96,6 +96,7 @@ impl Holder {
             name: name.into(),
             session: 1,
             question,
+            ..Query::default()
         };
         let reply = self.call(Kind::TreeQuery, to, encode(&query)).await.expect("answered");
         (decode(&reply.body).expect("valid"), reply.payload.expect("a sink").to_vec())

@@ -1,4 +1,4 @@
-//! The start and end of trees, their boundaries and their rights.
+//! The start and end of trees, and their rights.
 
 use std::time::Duration;
 
@@ -20,11 +20,11 @@ fn states(world: &World) -> Vec<Option<TreeState>> {
 }
 
 #[test]
-fn tree_keeps_its_place_and_obeys_only_owners() {
+fn tree_obeys_only_owners() {
     in_cluster(4, |world| async move {
         let root = &client(&world).await.client;
         let user = |uid| root.acting_as(Credentials { uid, gid: uid, ..Credentials::default() });
-        for (path, uid) in [("/a", 1), ("/a/t", 2), ("/a/t/d", 3), ("/a/t2", 3)] {
+        for (path, uid) in [("/a", 1), ("/a/t", 2), ("/a/t/d", 3)] {
             root.mkdir(path.as_bytes(), 0o755).await.unwrap();
             root.chown(path.as_bytes(), Some(uid), None).await.unwrap();
         }
@@ -35,41 +35,12 @@ fn tree_keeps_its_place_and_obeys_only_owners() {
         let tree = user(2).cache_tree(b"/link/").await.unwrap();
         assert_eq!(states(&world), [Some(TreeState::Active); 4]);
         assert_eq!(root.cache_tree(b"/a/t").await.unwrap(), tree);
-        for (from, to, expected) in [
-            ("/a", "/b", libc::EBUSY),
-            ("/a/t", "/a/u", libc::EBUSY),
-            ("/a/t2", "/a/t", libc::EBUSY),
-            ("/a/t2", "/link/new", libc::EXDEV),
-            ("/link/d/", "/d", libc::EXDEV),
-            ("/a/t/f", "/a/t2/f", libc::EXDEV),
-            ("/a/t/f", "/link/d/f", 0),
-            ("/a/t2", "/t2", 0),
-        ] {
-            assert_eq!(
-                errno(root.rename(from.as_bytes(), to.as_bytes(), 0).await),
-                expected,
-                "{to}"
-            );
-        }
-        for (from, to) in
-            [(Place::Path(b"/link/d/f"), b"/a/t/g"), (Place::NoFollow(b"/link/g"), b"/a/t/h")]
-        {
-            assert_eq!(errno(root.link(from, Place::Path(b"/a/f")).await), libc::EXDEV);
-            root.link(from, Place::Path(to)).await.unwrap();
-        }
-        // A mount names the source by its handle, which does not tell on which side it is.
-        let linked = root.lookup(Place::Path(b"/a/t/g")).await.unwrap().handle;
-        for to in [&b"/a/outside"[..], b"/a/t/inside"] {
-            root.link(Place::Handle(&linked), Place::Path(to)).await.unwrap();
-        }
-        assert_eq!(errno(root.rmdir(b"/a/t").await), libc::EBUSY);
         assert_eq!(errno(user(3).refresh_tree(b"/a/t").await), libc::EPERM);
         assert_eq!(errno(user(3).end_tree(b"/a/t").await), libc::EPERM);
         assert_eq!(errno(root.end_tree(b"/a/t/d").await), libc::EINVAL);
         user(2).refresh_tree(b"/link").await.unwrap();
         user(1).end_tree(b"/a/t").await.unwrap();
         assert_eq!(states(&world), [None; 4]);
-        root.rename(b"/a", b"/b", 0).await.unwrap();
     });
 }
 

@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use bb_client::{Client, Place};
 use bb_proto::meta::{Credentials, Residency};
+use bb_proto::write_back::DEFERRED_BYTES_MAX;
 use bb_runtime::Executor;
 use bb_sim::scenario::profile::Scenario;
 use bb_sim::world::{Setup, World};
 use bb_transport::sim::SimNetConfig;
 use futures_util::{StreamExt, stream};
 
-use super::{FAILOVER_TIME, FLAGS, client, in_cluster};
+use super::{FAILOVER_TIME, FLAGS, bytes_of, client, expect_bytes, in_cluster, kill_and_keep_down};
 
 fn errno<T>(result: bb_client::Result<T>) -> i32 {
     result.map_or_else(|error| error.errno(), |_| 0)
@@ -146,6 +147,43 @@ fn names_make_no_call_on_the_backing_file_system() {
         client.unlink(b"/t/g").await.unwrap();
         assert!(world.rt.now().since(began) < Duration::from_secs(1));
     });
+}
+
+#[test]
+fn small_file_is_one_durable_request() {
+    let sizes = [0, 1, 16 << 10, (16 << 10) + 1, 100_000, 128 << 10, (128 << 10) + 1];
+    let path = |size| format!("/t/d/{size}").into_bytes();
+    in_tree(
+        4,
+        |_| (),
+        async |world, client| {
+            // The client learns of the tree from its next renewal.
+            world.rt.sleep(FAILOVER_TIME).await;
+            client.mkdir(b"/t/d", 0o755).await.unwrap();
+            for size in sizes {
+                let before = client.namespace_requests();
+                let file = client.open(&path(size), FLAGS, 0o644).await.unwrap();
+                for (offset, part) in (0..).step_by(5_000).zip(bytes_of(size, 3).chunks(5_000)) {
+                    file.pwrite(part, offset).await.unwrap();
+                }
+                assert_eq!(
+                    client.namespace_requests() - before,
+                    u64::from(size > DEFERRED_BYTES_MAX)
+                );
+                file.close().await.unwrap();
+                assert_eq!(client.namespace_requests() - before, 1, "{size}");
+            }
+            for machine in &world.machines {
+                machine.cut_power();
+            }
+            world.machines.iter().for_each(|machine| machine.start());
+            world.rt.sleep(FAILOVER_TIME * 3).await;
+            kill_and_keep_down(&world.machines[0]);
+            for size in sizes {
+                expect_bytes(world, &path(size), &bytes_of(size, 3)).await;
+            }
+        },
+    );
 }
 
 #[test]

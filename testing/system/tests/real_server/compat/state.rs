@@ -144,7 +144,7 @@ fn real_cluster_state_of_format_10_is_read_written_and_synced() {
     check_state(10, |cluster, bfs| {
         start_all(cluster, bfs);
         let client = cluster.client(60);
-        assert_eq!(client.rmdir(b"/tree").expect_err("is a root").errno(), libc::EBUSY);
+        assert!(cluster.bbctl_ok(&["tree", "list"]).contains("/tree"));
         let refused = cluster.bbctl(&["tree", "cached", "/directory"]);
         assert!(String::from_utf8_lossy(&refused.stderr).contains("forbidden"), "{refused:?}");
         cluster.bbctl_ok(&["tree", "off", "/tree"]);

@@ -13,8 +13,6 @@ pub fn commands(site: &Site) {
         ("bbctl tree cached /a", "cannot cache '/a': it contains the tree /a/env"),
         ("bbctl tree off /link/lib", "its tree has the root /a/env"),
         ("bbctl tree refresh /a", "it is not a tree"),
-        ("bbctl mv /a /c", "turn off the tree /a/env first"),
-        ("bbctl mv /a/env/lib /b", "cannot cross the boundary"),
         ("cd $SCRATCH; mv b old; mkdir b; bbctl tree refresh /b", "moved, removed or replaced"),
     ] {
         site.fails(script, 1, message);
@@ -24,6 +22,11 @@ pub fn commands(site: &Site) {
         "cd $SCRATCH; bbctl tree cached b; bbctl tree refresh b; rm -r a
          bbctl tree off $SCRATCH/a/env b; bbctl tree list; bbadm --json events --kind tree | wc -l",
         "6\n",
+    );
+    site.prints(
+        "bbctl mkdir -p /a/env/lib; bbctl tree cached /a/env; bbctl mv /a/env/lib /b; bbctl mv /a /c
+         bbctl tree list | awk '{print $4}'; bbctl rm -r /c; bbctl tree list",
+        "path\n/c/env\n",
     );
 }
 

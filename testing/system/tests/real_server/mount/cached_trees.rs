@@ -126,14 +126,17 @@ fn real_cached_tree_shows_changes_at_once_in_every_interface() {
         ("mv d e", "d/f", "ENOENT"),
         ("ln -s e d", "d/f", "644 5 newer"),
         ("rm e/f", "d/f", "ENOENT"),
+        ("printf in >../i; ln ../i e/f", "d/f", "644 2 in"),
+        ("chmod 640 ../i", "d/f", "EACCES"),
+        ("mv e ../e; chmod 644 ../e/f", "d/f", "ENOENT"),
+        ("mv ../e e", "d/f", "644 2 in"),
+        ("mv ../tree ../other", "d/f", "ENOENT"),
+        ("mv ../other ../tree", "d/f", "644 2 in"),
     ] {
         println!("{script}");
-        let script = format!("umask 022; cd top/tree; {script}");
+        let script = format!("umask 022; cd top/tree || cd top/other; {script}");
         check(name, expected, &|| output_of(&mut writer.shell(&script)));
     }
-    let (file, outside) = (mount.join("top/tree/h"), mount.join("outside"));
-    assert_eq!(errno(fs::rename(&file, &outside)), libc::EXDEV);
-    assert_eq!(errno(fs::rename(mount.join("top"), &outside)), libc::EBUSY);
 
     cluster.bbctl_ok(&["sync", "/top/tree/h"]);
     for (command, expected) in [("refresh", "644 7 refresh"), ("off", "644 3 off")] {
@@ -144,7 +147,6 @@ fn real_cached_tree_shows_changes_at_once_in_every_interface() {
         });
     }
     check("h", "ENOENT", &|| output_of(Command::new("rm").arg(cluster.bfs().join("top/tree/h"))));
-    fs::rename(mount.join("top"), outside).expect("the tree has ended");
 }
 
 #[test]
