@@ -95,7 +95,8 @@ fn reader_of_a_listing_fills_the_pages_for_its_own_user() {
             first.open(&path(number), libc::O_RDONLY, 0).await.unwrap();
         }
         let second = user(&connect(world).await, 7);
-        for (client, queries_max) in [(&first, 2), (&second, 24)] {
+        // The refused open takes two queries and a request.
+        for (client, queries_max) in [(&first, 3), (&second, 24)] {
             let before = client.namespace_requests();
             for number in 0..FILES {
                 match client.open(&path(number), libc::O_RDONLY, 0).await {

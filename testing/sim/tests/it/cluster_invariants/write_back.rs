@@ -160,16 +160,18 @@ fn small_file_is_one_durable_request() {
             // The client learns of the tree from its next renewal.
             world.rt.sleep(FAILOVER_TIME).await;
             client.mkdir(b"/t/d", 0o755).await.unwrap();
+            // The first create in each partition fetches the handles for the later ones.
+            for number in 200..264 {
+                client.open(&path(number), FLAGS, 0o644).await.unwrap().close().await.unwrap();
+            }
             for size in sizes {
                 let before = client.namespace_requests();
                 let file = client.open(&path(size), FLAGS, 0o644).await.unwrap();
                 for (offset, part) in (0..).step_by(5_000).zip(bytes_of(size, 3).chunks(5_000)) {
                     file.pwrite(part, offset).await.unwrap();
                 }
-                assert_eq!(
-                    client.namespace_requests() - before,
-                    u64::from(size > DEFERRED_BYTES_MAX)
-                );
+                let requests = client.namespace_requests() - before;
+                assert_eq!(requests, u64::from(size > DEFERRED_BYTES_MAX), "{size}");
                 file.close().await.unwrap();
                 assert_eq!(client.namespace_requests() - before, 1, "{size}");
             }
