@@ -35,7 +35,8 @@ impl LocalOpen {
             }
             let pinned = self.pinned.borrow().clone();
             let pinned = pinned.ok_or_else(|| Error::errno_of(libc::EBADF, ""))?;
-            let (size, start) = (index(pinned.size()), index(offset));
+            let size = index(pinned.size());
+            let start = index(offset);
             let len = size.saturating_sub(start).min(out.len());
             if len == 0 {
                 return Ok(Some(0));
@@ -68,7 +69,11 @@ impl LocalOpen {
         };
         // A change through Burstbay has ended the open's answer first, but a direct one has not.
         let state_of = |cached: &Cached| {
-            cached.answer.entry.as_ref().map(|it| (it.attributes.size, it.attributes.mtime_ns))
+            cached
+                .answer
+                .entry
+                .as_ref()
+                .map(|entry| (entry.attributes.size, entry.attributes.mtime_ns))
         };
         let is_same = is_about(&loaded, Some(self.handle.fid()))
             && loaded.has_contents()
@@ -129,7 +134,8 @@ impl LocalOpen {
                 if fragment.offset != end as u64 {
                     return None;
                 }
-                let (at, options) = (fragment.pg_offset as usize, ReadOptions::default());
+                let at = fragment.pg_offset as usize;
+                let options = ReadOptions::default();
                 inner.io.read(&capability, group, at, part, options).await.ok()?;
                 end += part.len();
             }

@@ -277,8 +277,8 @@ impl LocalOpen {
     /// the create as an ordinary write, which reports any error.
     async fn put(&self, data: &[u8]) -> Option<PgDescriptor> {
         let inner = &self.client.inner;
-        let (right, home) =
-            (inner.trees.put_right()?, inner.rpc.record_partition(self.handle.fid()));
+        let right = inner.trees.put_right()?;
+        let home = inner.rpc.record_partition(self.handle.fid());
         inner.rt().timeout(PUT_TIMEOUT, inner.groups.put_whole(&right, home, data)).await.ok()?
     }
 
@@ -300,10 +300,11 @@ impl LocalOpen {
         let op = || {
             let data = (is_inline && len > 0).then(|| {
                 let pg = inner.session.next_pg_id(inner.rpc.record_partition(self.handle.fid()));
-                let (bytes, crc) = (pinned.data.clone(), crc32c(&pinned.data));
+                let bytes = pinned.data.clone();
+                let crc = crc32c(&pinned.data);
                 FirstData { bytes, crc, mtime_ns, slot: pg.slot.0, sequence: pg.sequence }
             });
-            let own_blocks = blocks.as_ref().filter(|it| it.pg.session == inner.session.id());
+            let own_blocks = blocks.as_ref().filter(|group| group.pg.session == inner.session.id());
             let group = own_blocks.zip(u32::try_from(len).ok()).map(|(blocks, len)| {
                 let mut descriptor = Writer::default();
                 blocks.encode(&mut descriptor);
@@ -334,7 +335,10 @@ impl LocalOpen {
             .await;
         inner.trees.note_put_right(&result);
         let is_written = |reply: &NamespaceReply| {
-            reply.tree.as_ref().is_some_and(|it| it.is_written && (is_inline || it.has_group))
+            reply
+                .tree
+                .as_ref()
+                .is_some_and(|detail| detail.is_written && (is_inline || detail.has_group))
         };
         let partitions = inner.rpc.map().partition_count();
         let kept = change.end(&result, |state, reply, is_alone| {

@@ -140,7 +140,7 @@ impl PageFiller {
         }
         let parent = resolver.resolve(None, directory, true).await?;
         let entry =
-            parent.cached.answer.entry.as_ref().filter(|it| kind_of(it) == libc::S_IFDIR)?;
+            parent.cached.answer.entry.as_ref().filter(|entry| kind_of(entry) == libc::S_IFDIR)?;
         let directory = Some(Arc::new(entry.handle.clone()));
         let step = Step { tree, directory, name: name.to_vec(), is_outside: false };
         resolver.fetch(&step, Topic::CONTENTS, Wanted::NewPlaces).await.map(drop)

@@ -83,7 +83,8 @@ impl<'a> Resolver<'a> {
         let mut query = self.query_for(step, &topic, wanted)?;
         let (own, is_leased) = {
             let mut state = self.cache.lock();
-            (query.holder, query.with_page) = (state.id, state.wants_pages(step.tree));
+            query.holder = state.id;
+            query.with_page = state.wants_pages(step.tree);
             let lease = state.leases.get_mut(step.tree).filter(|of| sent_at < of.expires)?;
             query.version = lease.version();
             (lease.exclusive.version(), lease.leased(directory).is_some())
@@ -97,7 +98,8 @@ impl<'a> Resolver<'a> {
             (is_write_back && is_directory && !step.is_outside).then(|| sent_at + DIRECTORY_TIME);
         let page = std::mem::take(&mut answer.page);
         let cached = Arc::new(Cached { answer, data, own, expires });
-        let (key, mut state) = (Key::new(step, topic, self.caller), self.cache.lock());
+        let key = Key::new(step, topic, self.caller);
+        let mut state = self.cache.lock();
         state.add_page(&key, page, own);
         if key.topic == Topic::CONTENTS && stands_for_lookup(&cached.answer) {
             let entry = Cached { answer: cached.answer.clone(), data: Vec::new(), own, expires };
@@ -154,7 +156,8 @@ impl<'a> Resolver<'a> {
             }
         };
         let answer = meta::decode::<Answer>(&reply.body).ok().filter(|it| !it.is_declined)?;
-        let (mut data, payload) = (Vec::new(), reply.payload.as_deref().unwrap_or_default());
+        let mut data = Vec::new();
+        let payload = reply.payload.as_deref().unwrap_or_default();
         if !payload.is_empty() {
             let size = answer.entry.as_ref()?.attributes.size;
             if payload.len() as u64 != size || crc32c(payload) != answer.crc {

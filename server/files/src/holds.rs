@@ -230,7 +230,8 @@ impl FileContext {
         has_absent_holder: &Cell<bool>,
         change: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
-        let (changes, lingers) = (std::mem::take(&mut affected.changes), affected.lingers);
+        let changes = std::mem::take(&mut affected.changes);
+        let lingers = affected.lingers;
         let checked = async {
             if !self.trees_of_moves(&mut affected).await.is_empty() {
                 return Err(Failure::new(Code::Busy, "the file has moved between cached trees"));
@@ -263,7 +264,8 @@ impl FileContext {
         let requests: Vec<Change> = changes.into_iter().map(complete).collect();
         let result = Box::pin(self.run_held(&requests, has_absent_holder, change)).await;
         for Change { tree, keys, .. } in requests {
-            let (ctx, end) = (self.clone(), Change { tree, id, lingers, ..Change::default() });
+            let ctx = self.clone();
+            let end = Change { tree, id, lingers, ..Change::default() };
             // If this fails, the hold expires.
             let ended = self.rt.spawn(async move { drop(ctx.send_change(&end).await) });
             if keys.contains(&EVERYTHING) {
@@ -354,9 +356,11 @@ impl FileService {
         partition: &Rc<Partition>,
         request: FileOpen,
     ) -> Result<FileHandle, Failure> {
-        let (fid, open_id) = (request.fid.into(), request.open_id);
+        let fid = request.fid.into();
+        let open_id = request.open_id;
         let handle = self.open(partition, FileOpen { session: 0, ..request }).await;
-        let (rt, partition) = (self.ctx.rt.clone(), partition.clone());
+        let rt = self.ctx.rt.clone();
+        let partition = partition.clone();
         rt.spawn(async move {
             self.ctx.rt.sleep(ABSENCE_MAX).await;
             if partition.serves() {

@@ -141,7 +141,8 @@ mod tests {
             {
                 cache.insert(&key(scope, name), &Answer::default(), Rc::default());
             }
-            let (mut seen, mut pages) = (BTreeSet::new(), 0);
+            let mut seen = BTreeSet::new();
+            let mut pages = 0;
             for missed in (0..names).map(|name| key(1, name)) {
                 if seen.insert(missed.clone()) {
                     let page = cache.page_of(&missed);

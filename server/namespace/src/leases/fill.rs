@@ -32,7 +32,7 @@ fn refusal(failure: Failure, keys: Vec<u64>) -> Result<Filled, Failure> {
 /// True if a lookup has found a file that a holder may open by itself.
 pub(super) fn may_be_read(answer: &Answer) -> bool {
     let attributes = answer.entry.as_ref().map(|entry| &entry.attributes);
-    attributes.is_some_and(|it| is_regular(it) && it.size <= CONTENTS_BYTES_MAX)
+    attributes.is_some_and(|file| is_regular(file) && file.size <= CONTENTS_BYTES_MAX)
         && !answer.keys.is_empty()
 }
 

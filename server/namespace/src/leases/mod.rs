@@ -114,7 +114,8 @@ impl LeaseService {
                     };
                     encode(&ChangeReply {
                         held_ms: if is_held { owner::GRANTED_MS } else { 0 },
-                        has_absent_holder: owner.is_some_and(|it| it.has_absent_holder(change.id)),
+                        has_absent_holder: owner
+                            .is_some_and(|owner| owner.has_absent_holder(change.id)),
                     })
                 }
                 Kind::TreeFollow => {

@@ -62,7 +62,8 @@ impl Follower {
 
     /// The current answers in the page of `key`.
     fn page(&self, cache: &RefCell<AnswerCache>, key: &Rc<Key>) -> Vec<NamedAnswer> {
-        let (keys, mut bytes) = (cache.borrow().page_of(key), 0);
+        let keys = cache.borrow().page_of(key);
+        let mut bytes = 0;
         let named = |key: &Rc<Key>| {
             let (answer, _) = match Mutant::PageRecalledAnswers.is_active() {
                 true => cache.borrow_mut().get(key)?,
@@ -274,7 +275,8 @@ impl Queries {
     }
 
     fn store(&self, key: &Rc<Key>, (answer, payload): &Filled, is_contents: bool) {
-        let (mut names, mut contents) = (self.names.borrow_mut(), self.contents.borrow_mut());
+        let mut names = self.names.borrow_mut();
+        let mut contents = self.contents.borrow_mut();
         let before = names.bytes() + contents.bytes();
         // A lookup may succeed although the open is refused.
         let is_refused = is_contents && answer.errno == libc::EACCES;

@@ -39,7 +39,8 @@ impl WriteThrough {
         &self,
         intent: &NamespaceIntent,
     ) -> Result<Vec<u64>, Failure> {
-        let (annex, mut ids) = (self.ctx.shared.annex(), Vec::new());
+        let annex = self.ctx.shared.annex();
+        let mut ids = Vec::new();
         for file in displaced(intent) {
             for tree in annex.trees_through(fid_of(file)) {
                 if tree.write_back.is_some() || !Box::pin(self.do_all_know_moves()).await? {
@@ -55,7 +56,8 @@ impl WriteThrough {
 
     /// Registers those trees at their new paths, or ends them.
     pub(super) async fn follow_displaced_trees(&self, intent: &NamespaceIntent) {
-        let (shared, uid) = (&self.ctx.shared, intent.request.credentials.uid);
+        let shared = &self.ctx.shared;
+        let uid = intent.request.credentials.uid;
         for directory in displaced(intent) {
             let map = shared.map();
             let is_above_tree = shared.annex().trees_through(fid_of(directory)).next().is_some();
@@ -86,7 +88,8 @@ impl WriteThrough {
         }
         let annex = self.ctx.shared.annex();
         let trees = [&from.trees[..], &to.trees].concat();
-        let is_write_back = |id: &u64| annex.tree(*id).is_some_and(|it| it.write_back.is_some());
+        let is_write_back =
+            |id: &u64| annex.tree(*id).is_some_and(|tree| tree.write_back.is_some());
         if trees.iter().any(is_write_back) || is_known && !self.do_all_know_moves().await? {
             return Err(crosses_boundary());
         }

@@ -300,7 +300,9 @@ impl WriteThrough {
     /// The trees that may have cached a directory's names. In an ancestor, the only cached name leads
     /// to the root, and its change recalls everything.
     async fn trees_listing(&self, directory: &BfsHandle, affected: &mut Affected) -> Whereabouts {
-        let (fid, annex, now) = (fid_of(directory), self.ctx.shared.annex(), self.ctx.rt.now());
+        let fid = fid_of(directory);
+        let annex = self.ctx.shared.annex();
+        let now = self.ctx.rt.now();
         if annex.trees_through(fid).any(|tree| tree.root() != fid) {
             return Whereabouts { trees: Vec::new(), is_known: true, found_at: now };
         }

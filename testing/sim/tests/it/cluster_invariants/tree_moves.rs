@@ -13,7 +13,7 @@ use super::tree_cache::{SECOND, contents, detects, in_tree, put, user};
 /// The mode of a file, or the errno.
 async fn mode(client: &Client, path: &str) -> Result<u32, i32> {
     let found = client.stat(path.as_bytes()).await;
-    found.map(|it| it.mode & 0o777).map_err(|error| error.errno())
+    found.map(|attributes| attributes.mode & 0o777).map_err(|error| error.errno())
 }
 
 async fn rename(client: &Client, from: &str, to: &str) {
@@ -86,11 +86,13 @@ fn slow_change_is_seen(delay: Duration) -> bool {
     in_tree(async |world, plain, holder| {
         let mut is_right = true;
         for call in 0..12 {
-            let (outside, inside) = (format!("/a/o{call}"), format!("/a/t/i{call}"));
+            let outside = format!("/a/o{call}");
+            let inside = format!("/a/t/i{call}");
             for path in [&outside, &inside] {
                 plain.mkdir(path.as_bytes(), 0o755).await.expect("made");
             }
-            let (file, moved) = (format!("{outside}/f"), format!("{inside}/f"));
+            let file = format!("{outside}/f");
+            let moved = format!("{inside}/f");
             put(plain, file.as_bytes(), b"1").await;
             world.rt.sleep(2 * SECOND).await;
             assert_eq!(mode(holder, &moved).await, Err(libc::ENOENT));

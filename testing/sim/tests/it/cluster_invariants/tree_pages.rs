@@ -42,7 +42,8 @@ async fn prestage(world: &World, plain: &Client, count: usize, fills: bool) {
 
 /// Reads all files in a scattered order. Returns the queries and the reads of blocks.
 async fn epoch(client: &Client) -> (u64, u64) {
-    let (queries, gets) = (client.namespace_requests(), client.counters().gets);
+    let queries = client.namespace_requests();
+    let gets = client.counters().gets;
     for number in (0..FILES).map(|step| step * 7_919 % FILES) {
         let file = client.open(&path(number), libc::O_RDONLY, 0).await.expect("opened");
         assert!(contents(&file).await == bytes_of(FILE_BYTES, number));
@@ -69,7 +70,8 @@ async fn has_its_data(file: &File, number: usize) -> bool {
 fn prestaged_epoch_takes_one_request_per_file_and_no_call_on_the_file_system() {
     in_tree(async |world, plain, _| {
         prestage(world, plain, FILES, true).await;
-        let (mount, library) = (connect(world).await, connect(world).await);
+        let mount = connect(world).await;
+        let library = connect(world).await;
         mount.set_tree_cache(TreeCache::for_kernel(64 << 20));
         for (client, gets_again) in [(&mount, FILES), (&library, 0)] {
             let calls = world.bfs.counts().calls;
