@@ -15,7 +15,6 @@ mod client;
 mod cluster;
 pub mod config;
 mod connection;
-mod directory_cache;
 mod error;
 mod file;
 mod helpers;
@@ -61,7 +60,6 @@ pub use connection::network::{executor, executor_for_daemon};
 #[doc(hidden)]
 pub use connection::process::{GROUPS_VARIABLE, restore_groups};
 #[doc(hidden)]
-pub use directory_cache::DirectoryCache;
 pub use error::{Error, Result};
 pub use file::File;
 pub use file::close_to_open::ContentsVersion;

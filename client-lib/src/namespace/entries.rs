@@ -317,16 +317,6 @@ impl Client {
         self.op_at(place, NamespaceOp::Unlink(path_op(place)?)).await.map(drop)
     }
 
-    /// Like [`Self::unlink_at`]. Also returns the directory's new entry, if the server sends it.
-    ///
-    /// # Errors
-    /// [`Error`].
-    pub async fn unlink_and_describe(&self, place: Place<'_>) -> Result<Option<Entry>> {
-        let client = Self { detail: ReplyDetail::Directory, ..self.clone() };
-        let reply = client.op_at(place, NamespaceOp::Unlink(path_op(place)?)).await?;
-        Ok(reply.entry.map(|found| Entry::new(*found)))
-    }
-
     /// Removes an empty directory.
     ///
     /// # Errors

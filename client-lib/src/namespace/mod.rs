@@ -37,8 +37,6 @@ pub(crate) enum ReplyDetail {
     EntryAndXattrNames,
     /// The same, and a lookup may open its file. See [`Namespace::opens_ahead`].
     EntryAndOpen,
-    /// An unlink returns the entry of its directory, with the names of extended attributes.
-    Directory,
 }
 
 impl ReplyDetail {

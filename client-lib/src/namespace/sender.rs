@@ -10,16 +10,16 @@ use bb_proto::qos::Stamp;
 use super::{ReplyDetail, Tracking};
 use crate::connection::rpc::{Request, Rpc};
 use crate::connection::session::Session;
-use crate::directory_cache::DirectoryCache;
 use crate::error::Result;
 use crate::file::consistency::O_CLOSE_TO_OPEN;
+use crate::tree_cache::TreeCache;
 
 /// Sends namespace operations in the current session.
 pub(crate) struct NamespaceSender {
     rpc: Rpc,
     session: Rc<Session>,
     asks_for_claims: Cell<bool>,
-    directories: OnceCell<DirectoryCache>,
+    directories: OnceCell<TreeCache>,
     requests: Cell<u64>,
 }
 
@@ -43,9 +43,10 @@ impl NamespaceSender {
         self.asks_for_claims.set(asks);
     }
 
-    /// The cache that operations keep current. Only a mount has one.
-    pub const fn directories(&self) -> &OnceCell<DirectoryCache> {
-        &self.directories
+    /// Makes operations keep the leased directories of a mount's cache current. Only the first call
+    /// has an effect.
+    pub fn report_changes_to(&self, cache: TreeCache) {
+        self.directories.get_or_init(|| cache);
     }
 
     /// Number of namespace operations and tree queries that have been sent.
@@ -84,7 +85,7 @@ impl NamespaceSender {
             with_entry: detail != ReplyDetail::Attributes,
             with_xattr_names: detail.has_xattr_names(),
             opens_ahead: detail == ReplyDetail::EntryAndOpen,
-            with_directory: detail == ReplyDetail::Directory,
+            with_directory: false,
             keeps_ctime: true,
             knows_write_back: true,
             claims,
@@ -95,7 +96,7 @@ impl NamespaceSender {
             leases: lease.map(|(_, directory)| Box::new(directory.into())),
             op: Some(self.session.identity.request(op)),
         };
-        let change = self.directories.get().and_then(|cache| cache.begin(&mut request));
+        let change = self.directories.get().and_then(|cache| cache.begin_change(&mut request));
         let build = |is_retry| {
             request.is_retry = is_retry;
             Request::new(Kind::Namespace, meta::encode(&request))

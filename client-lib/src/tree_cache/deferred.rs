@@ -81,10 +81,10 @@ impl State {
     ) -> Arc<Cached> {
         let lease = self.leases.of(step.tree);
         let is_leased = lease.leased(step.directory_fid()).is_some();
-        let (version, own) = (lease.version(), lease.exclusive.version());
+        let own = lease.own.version();
         let keys = keys(step, entry.handle.fid.into());
         // An answer of no term is never valid.
-        let version = if is_leased { version } else { Default::default() };
+        let version = if is_leased { lease.version() } else { Default::default() };
         let answer = Answer { version, keys, entry: Some(entry), ..Answer::default() };
         let plain =
             Arc::new(Cached { answer: answer.clone(), data: Vec::new(), own, expires: None });
@@ -150,8 +150,8 @@ impl Client {
         let attributes = leased.new_file(&caller, mode, inner.rt().wall().0);
         let spare = lease.exclusive.take_spare(fid, &step.name)?;
         let attributes = Attributes { inode: synthetic(&spare.handle.bfs_handle)?.1, ..attributes };
-        lease.exclusive.add_name(fid, &step.name, bytes_max);
-        lease.exclusive.note_change(fid, attributes.ctime_ns);
+        lease.add_name(fid, &step.name, bytes_max);
+        lease.own.note_time(fid, attributes.ctime_ns);
         let found = FoundEntry {
             attributes,
             handle: spare.handle.clone(),

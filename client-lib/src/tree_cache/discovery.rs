@@ -43,7 +43,7 @@ impl State {
         // A change in flight must find the keys that it holds.
         self.leases.retain(|id, lease| {
             lease.holder.is_some()
-                || lease.exclusive.has_changes()
+                || lease.own.has_changes()
                 || trees.iter().any(|tree| tree.id == *id)
         });
         if trees.is_empty() {

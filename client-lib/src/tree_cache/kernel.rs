@@ -7,6 +7,7 @@ use bb_proto::lease::LEASE;
 use bb_proto::meta::{Credentials, NamespaceOp, OpPath, SignedHandle};
 use bb_runtime::Instant;
 
+use super::directories::key_of;
 use super::routes::{Route, Step, is_about};
 use super::store::{Key, Origin, Topic};
 use super::{State, TreeCache, TreeClient};
@@ -71,7 +72,8 @@ impl State {
 }
 
 impl TreeCache {
-    /// Like [`Self::new`], for a mount. While a tree is in use, its ancestors are cached too. A call
+    /// Like [`Self::new`], for a mount, whose clients must name the root by its path. It also leases
+    /// directories outside trees. While a tree is in use, its ancestors are cached too. A call
     /// in one that was moved directly fails once with `ESTALE`, and must resolve its path again.
     pub fn for_kernel(bytes_max: u64) -> Self {
         let cache = Self::new(bytes_max);
@@ -79,28 +81,38 @@ impl TreeCache {
         cache
     }
 
-    /// Looks up a handle, or one name, if that needs no request. `now` is the time of the clients'
-    /// runtimes.
+    /// Looks up a handle, or one name, if that needs no request. `known` is the directory that the
+    /// caller has last seen under the name. `now` is the time of the clients' runtimes.
     pub fn lookup_for_kernel(
         &self,
         caller: &Credentials,
         place: Place<'_>,
+        known: Option<Fid>,
         now: Instant,
     ) -> Option<KernelAnswer> {
-        let (mut state, (base, path)) = (self.lock(), place.parts());
-        let (step, expected) = match state.route(base, path) {
-            Some(Route::Step(step, expected)) => (step, expected),
-            Some(Route::Walk { .. }) => return None,
-            None => (state.ancestor_step(base, path, now)?, None),
+        let (base, path) = place.parts();
+        let mut state = self.lock();
+        let route = state.route(base, path);
+        let route = match route.filter(|route| !state.leases.of(route.tree()).burst.is_on(now)) {
+            None => state.ancestor_step(base, path, now).map(|step| Route::Step(step, None)),
+            route => route,
         };
-        let cached = state.valid_answer(&Key::new(&step, Topic::Entry, caller), now);
-        let cached = cached.filter(|cached| is_about(cached, expected))?;
-        state.note_origin(&step, &cached);
-        let lease = state.leases.get_mut(step.tree)?;
-        if !step.is_outside {
-            lease.used_at = now;
-        }
-        let timeout = lease.lend(now);
+        let mut timeout = Duration::ZERO;
+        let cached = match route {
+            Some(Route::Step(step, expected)) => {
+                let cached = state.valid_answer(&Key::new(&step, Topic::Entry, caller), now);
+                let cached = cached.filter(|cached| is_about(cached, expected))?;
+                state.note_origin(&step, &cached);
+                let lease = state.leases.get_mut(step.tree)?;
+                if !step.is_outside {
+                    lease.used_at = now;
+                }
+                timeout = lease.lend(now);
+                cached
+            }
+            Some(Route::Walk { .. }) => return None,
+            None => state.directories.lookup(&key_of(caller, base, path)?, known?, now)?,
+        };
         drop(state);
         let entry = match cached.answer.errno {
             0 => Ok(Entry::new(cached.answer.entry.clone()?)),

@@ -1,16 +1,19 @@
-//! The state of a holder's lease on one tree.
+//! A lease, which decides whether a cached answer may be used. docs/internals/leases.md lists its
+//! policies.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
-use bb_proto::Fid;
 use bb_proto::lease::{LEASE, RecallLog, Version, WatchReply};
 use bb_runtime::Instant;
 use futures_channel::oneshot;
 
-use super::exclusive::{Directory, Exclusive};
+use super::bursts::Burst;
+use super::exclusive::Exclusive;
+use super::own_log::OwnLog;
 use super::pages::Pages;
-use super::store::Cached;
+use super::store::{Cached, Key, Store, Topic};
 
 /// How long the kernel may keep an answer. A recall cannot take it back: that needs the directory's
 /// lock, which a process that waits for another recall may hold.
@@ -34,7 +37,7 @@ impl Leases {
     pub fn of(&mut self, tree: u64) -> &mut Lease {
         self.by_tree.entry(tree).or_insert_with(|| {
             self.created += 1;
-            Lease { exclusive: Exclusive::new(self.created), ..Lease::default() }
+            Lease { own: OwnLog::new(self.created), ..Lease::default() }
         })
     }
 
@@ -53,11 +56,14 @@ impl Leases {
 
 #[derive(Default)]
 pub struct Lease {
-    log: RecallLog,
+    /// The recalls of the tree's owner.
+    pub log: RecallLog,
+    pub own: OwnLog,
     /// Only a write-back tree uses this.
     pub exclusive: Exclusive,
-    /// Only a cached tree uses this.
     pub pages: Pages,
+    /// Only a cached tree uses this.
+    pub burst: Burst,
     /// The id in the watches, while a task sends them.
     pub holder: Option<u64>,
     /// Makes the id of each lease differ from the last.
@@ -84,17 +90,35 @@ impl Lease {
     pub fn covers(&self, Cached { answer, own, .. }: &Cached, now: Instant) -> bool {
         now < self.expires
             && self.log.is_current(answer.version, &answer.keys)
-            && self.exclusive.is_current(*own, &answer.keys)
+            && self.own.is_current(*own, &answer.keys)
     }
 
-    /// A directory whose exclusive lease the cache has.
-    pub fn leased(&mut self, directory: Fid) -> Option<&mut Directory> {
-        self.exclusive.directory(&self.log, directory)
-    }
-
-    /// Such a directory, if it certainly lacks `name`.
-    pub fn lacking(&mut self, directory: Fid, name: &[u8]) -> Option<&mut Directory> {
-        self.exclusive.lacking(&self.log, directory, name)
+    /// The answer for `key`, if a call that is in progress at `now` may use it.
+    pub fn answer(&mut self, store: &mut Store, key: &Key, now: Instant) -> Option<Arc<Cached>> {
+        if now >= self.expires {
+            return None;
+        }
+        let Some(cached) = store.answer(key).filter(|cached| self.covers(cached, now)) else {
+            let leased =
+                self.lacking(key.directory, &key.name).filter(|_| key.topic == Topic::Entry)?;
+            return leased.grants(key.uid(), libc::S_IXUSR).then(Cached::absent);
+        };
+        let Some((expires, entry)) = cached.expires.zip(cached.answer.entry.as_ref()) else {
+            return Some(cached);
+        };
+        // No other client changes the times of a directory under an exclusive lease.
+        let directory = entry.handle.fid.into();
+        if now >= expires && self.leased(directory).is_none() {
+            return None;
+        }
+        let Some(attributes) = self.own.updated(directory, cached.own, &entry.attributes) else {
+            return Some(cached);
+        };
+        let mut answer = cached.answer.clone();
+        answer.entry.as_mut()?.attributes = attributes;
+        let changed = Arc::new(Cached { answer, data: Vec::new(), ..*cached });
+        store.add_answer(key.clone(), &changed);
+        Some(changed)
     }
 
     /// Applies the reply to a watch. Returns true if it has recalls.

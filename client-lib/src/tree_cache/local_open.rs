@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bb_mutants::Mutant;
 use bb_proto::Fid;
 use bb_proto::accounting::Call;
-use bb_proto::lease::{CONTENTS_BYTES_MAX, file_key, listing_key, name_key};
+use bb_proto::lease::{CONTENTS_BYTES_MAX, LOANS, file_key, listing_key, name_key};
 use bb_proto::meta::{
     Attributes, FileHandle, FoundEntry, NamespaceOp, NamespaceReply, OpPath, WHOLE_FILE,
 };
@@ -380,11 +380,11 @@ impl Client {
         let (inner, opens, (base, path)) = (&self.inner, &self.inner.trees.opens, place.parts());
         let resolver = Resolver::new(&inner.trees, &self.credentials).await;
         let follows = !place.no_follow() && flags & libc::O_NOFOLLOW == 0;
-        if let Some(Ok((tree, directory, name))) = resolver.parent(base, path).await
-            && !name.is_empty()
-        {
-            // Without the exclusive lease, a lookup would only add a request.
-            resolver.cache.lock().leases.get_mut(tree)?.leased(directory.fid.into())?;
+        if !resolver.may_open_locally(base, path).await {
+            return None;
+        }
+        if let Some(burst) = resolver.cache.lock().burst_at(base, path) {
+            burst.note_read();
         }
         let resolver = Resolver { will_read: true, ..resolver };
         let Resolved { step, cached } = resolver.resolve(base, path, follows).await?;
@@ -399,6 +399,10 @@ impl Client {
         }
         self.subscribe();
         if cached.answer.places.is_none() {
+            // A lent answer has places if it permits a local open.
+            if cached.answer.keys.contains(&LOANS) {
+                return None;
+            }
             resolver.ask(&step, Topic::CONTENTS).await?;
         }
         // The call does not wait from here on, so the sweep of any later recall finds the open.

@@ -1,11 +1,16 @@
-//! The client's cache of names, attributes and small files in trees. [`bb_proto::lease`]
-//! states the rules for a holder. See invariant 21 (cached trees).
+//! The client's cache of names, attributes and small files. docs/internals/leases.md describes its
+//! lease, and [`bb_proto::lease`] states the rules for a holder.
 //!
 //! A function that returns `None` has no answer, and its caller sends an ordinary request.
 
+mod bursts;
+mod busy;
 mod clock_map;
 mod contents;
 mod deferred;
+mod directories;
+#[cfg(test)]
+mod directory_tests;
 mod discovery;
 mod exclusive;
 mod invariant;
@@ -13,6 +18,7 @@ mod kernel;
 mod lease;
 mod local_open;
 mod own_changes;
+mod own_log;
 mod pages;
 mod query;
 mod resolve;
@@ -27,17 +33,19 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bb_proto::Capability;
-use bb_runtime::Instant;
+use bb_proto::lease::LEASE_ID_MASK;
+use bb_runtime::{Instant, Rt};
 use futures_channel::mpsc::UnboundedSender;
 use futures_channel::oneshot;
 use futures_util::future::join_all;
 
+use self::directories::{Directories, NO_TREE};
 use self::discovery::Discovery;
 use self::invariant::holds;
-use self::lease::Leases;
+use self::lease::{Lease, Leases};
 use self::local_open::{LocalOpens, Sweep};
 use self::routes::Tree;
-use self::store::{Cached, Key, Store, Topic};
+use self::store::{Cached, Key, Store};
 use crate::buffers::Buffers;
 use crate::client::Client;
 use crate::connection::rpc::Rpc;
@@ -61,11 +69,12 @@ pub struct TreeCache(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
-    /// Its id as a holder of exclusive leases, once it has taken a lease.
+    /// Its id as a holder, once it has taken a lease.
     id: u64,
     trees: Vec<Tree>,
     leases: Leases,
     store: Store,
+    directories: Directories,
     /// Reaches each client that has made a local open.
     clients: Vec<UnboundedSender<Sweep>>,
     /// The kernel resolves paths one name at a time, so it needs the ancestors of roots too.
@@ -116,28 +125,20 @@ impl State {
             lease.suspend();
             return None;
         }
-        let Some(cached) = self.store.answer(key).filter(|cached| lease.covers(cached, now)) else {
-            let leased =
-                lease.lacking(key.directory, &key.name).filter(|_| key.topic == Topic::Entry)?;
-            return leased.grants(key.uid(), libc::S_IXUSR).then(Cached::absent);
-        };
-        let Some((expires, entry)) = cached.expires.zip(cached.answer.entry.as_ref()) else {
-            return Some(cached);
-        };
-        // No other client changes the times of a leased directory.
-        let directory = entry.handle.fid.into();
-        if now >= expires && lease.leased(directory).is_none() {
-            return None;
+        lease.answer(&mut self.store, key, now)
+    }
+
+    /// The lease of a tree, or that of the directories outside trees.
+    fn lease(&mut self, tree: u64) -> &mut Lease {
+        if tree == NO_TREE { &mut self.directories.lease } else { self.leases.of(tree) }
+    }
+
+    /// The cache's id as a holder.
+    fn own_id(&mut self, rt: &Rt) -> u64 {
+        while self.id == 0 {
+            self.id = rt.random_u64() & !LEASE_ID_MASK;
         }
-        let Some(time_ns) = lease.exclusive.later_change(directory, &entry.attributes) else {
-            return Some(cached);
-        };
-        let mut answer = cached.answer.clone();
-        let attributes = &mut answer.entry.as_mut()?.attributes;
-        (attributes.mtime_ns, attributes.ctime_ns) = (time_ns, time_ns);
-        let changed = Arc::new(Cached { answer, data: Vec::new(), ..*cached });
-        self.store.add_answer(key.clone(), &changed);
-        Some(changed)
+        self.id
     }
 }
 
@@ -193,6 +194,10 @@ impl Client {
     /// Replaces the cache for all handles of this client.
     pub fn set_tree_cache(&self, cache: TreeCache) {
         let user = &self.inner.trees;
+        if cache.lock().serves_kernel {
+            cache.lock().own_id(user.rpc.rt());
+            user.namespace.report_changes_to(cache.clone());
+        }
         user.cache.replace(cache);
         user.discovery.reset();
         user.opens.is_subscribed.set(false);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bb_proto::lease::{EVERYTHING, LEASE, Version, file_key, listing_key, name_key};
 use bb_proto::meta::{FoundEntry, NamespaceOp as Op, NamespaceReply, OpAt, OpOpen, SignedHandle};
 use bb_proto::write_back::synthetic;
-use bb_proto::{Fid, RegionIndex, partition_of};
+use bb_proto::{Code, Fid, RegionIndex, partition_of};
 
 use super::exclusive::{Directory, Exclusive};
 use super::query::Resolver;
@@ -38,9 +38,9 @@ pub struct OwnChange {
 impl OwnChange {
     pub fn begin(cache: &TreeCache, tree: u64, keys: Vec<u64>) -> Self {
         let mut state = cache.lock();
-        let lease = state.leases.of(tree);
-        let is_alone = lease.exclusive.hold(&keys);
-        let began = (lease.version(), lease.exclusive.version());
+        let lease = state.lease(tree);
+        let is_alone = lease.own.hold(&keys);
+        let began = (lease.version(), lease.own.version());
         Self { cache: cache.clone(), tree, keys, began, is_alone, has_ended: false }
     }
 
@@ -56,7 +56,7 @@ impl OwnChange {
         }
         self.has_ended = true;
         let mut state = self.cache.lock();
-        let was_alone = state.exclusive(self.tree).release(self.began.1, &self.keys);
+        let was_alone = state.lease(self.tree).own.release(self.began.1, &self.keys);
         result.as_ref().ok().map(|reply| apply(&mut state, reply, was_alone && self.is_alone))
     }
 }
@@ -65,18 +65,18 @@ impl Drop for OwnChange {
     fn drop(&mut self) {
         if !self.has_ended {
             let mut state = self.cache.lock();
-            state.exclusive(self.tree).release(self.began.1, &self.keys);
-            state.exclusive(self.tree).give_up();
+            state.lease(self.tree).own.release(self.began.1, &self.keys);
+            state.lease(self.tree).give_up();
         }
     }
 }
 
 /// True if the operation may have taken effect, or still may.
 fn is_in_doubt(error: &Error) -> bool {
-    matches!(
-        error.errno(),
-        libc::ETIMEDOUT | libc::EIO | libc::EINTR | libc::ENOTCONN | libc::EPROTO
-    )
+    let is_lost = [libc::ETIMEDOUT, libc::EIO, libc::EINTR, libc::ENOTCONN, libc::EPROTO];
+    is_lost.contains(&error.errno())
+        || matches!(error, Error::Rejected(_))
+        || error.is(Code::NoSession)
 }
 
 impl State {
@@ -115,7 +115,7 @@ impl State {
             leased.stripes.clone_from(&detail.stripes);
         }
         if detail.changed_ns != 0 {
-            lease.exclusive.note_change(directory, detail.changed_ns);
+            lease.own.note_time(directory, detail.changed_ns);
         }
     }
 }
@@ -148,7 +148,7 @@ const fn leaves_permissions(op: &Op) -> bool {
 }
 
 /// True unless an operation leaves all cached answers right.
-fn is_change(op: &Op) -> bool {
+pub fn is_change(op: &Op) -> bool {
     const CHANGES: i32 = libc::O_ACCMODE | libc::O_CREAT | libc::O_TRUNC;
     !op.is_read_only() && !matches!(op, Op::Open(open) if open.flags & CHANGES == 0)
 }
@@ -212,8 +212,8 @@ impl Resolver<'_> {
     pub async fn settle(&self, tree: u64, keys: &[u64], is_change: bool) {
         {
             let mut state = self.cache.lock();
-            let exclusive = state.exclusive(tree);
-            let concerned = exclusive.uses.values().filter(|local| {
+            let lease = state.leases.of(tree);
+            let concerned = lease.exclusive.uses.values().filter(|local| {
                 let has_key = |key: &u64| keys.contains(key) || keys == [EVERYTHING];
                 local.is_uncreated && local.keys.iter().any(has_key)
                     || is_change && (local.is_stale || local.keys[..2].iter().any(has_key))
@@ -222,7 +222,7 @@ impl Resolver<'_> {
             if files.is_empty() {
                 return;
             }
-            exclusive.recall(&files);
+            lease.own.recall(&files);
         }
         let _ = self.client.rpc.rt().timeout(LEASE, self.cache.sweep()).await;
     }
@@ -331,18 +331,22 @@ impl TreeClient {
         let file = renamed.iter().map(|(_, entry)| file_key(entry.handle.fid.into()));
         let change = OwnChange::begin(cache, tree, keys.iter().copied().chain(file).collect());
         if !resolver.registers {
-            // The open of a renamed file needs no server yet. Its close is usually on its way.
+            // The open of a renamed file needs no server yet. Its close is usually on its way. In
+            // another directory, its registration could wait for a recall that waits for it.
             let (moved, others) = keys.split_at(usize::from(matches!(plain, Op::Rename(_))));
-            resolver.settle(tree, moved, false).await;
+            resolver
+                .settle(tree, moved, subjects.iter().any(|(fid, _)| *fid != subjects[0].0))
+                .await;
             resolver.settle(tree, others, true).await;
         }
         {
             let (mut state, source) = (cache.lock(), key_of(&subjects[0]));
             let bytes_max = state.store.bytes_max();
-            let exclusive = state.exclusive(tree);
-            exclusive.uses.values_mut().for_each(|local| local.is_stale |= local.keys[0] == source);
-            created(plain, subjects)
-                .inspect(|(fid, name)| exclusive.add_name(*fid, name, bytes_max));
+            let lease = state.leases.of(tree);
+            for local in lease.exclusive.uses.values_mut() {
+                local.is_stale |= local.keys[0] == source;
+            }
+            created(plain, subjects).inspect(|(fid, name)| lease.add_name(*fid, name, bytes_max));
         }
         // The lease on a new directory needs its handle.
         let is_mkdir = matches!(plain, Op::Mkdir(_)) && detail == ReplyDetail::Attributes;
@@ -375,7 +379,7 @@ impl State {
         partitions: u32,
     ) {
         let (bytes_max, detail) = (self.store.bytes_max(), reply.tree.clone().unwrap_or_default());
-        let exclusive = self.exclusive(tree);
+        let lease = self.leases.of(tree);
         let removes = match op {
             Op::Unlink(_) | Op::Rmdir(_) => true,
             // A rename between two names of one file changes nothing.
@@ -383,12 +387,12 @@ impl State {
             _ => false,
         };
         if removes && is_alone {
-            exclusive.remove_name(*directory, name);
+            lease.exclusive.remove_name(*directory, name);
         }
         let is_new_directory = matches!(op, Op::Mkdir(_));
         // The reply to a retry lacks the time of the change.
         if is_new_directory || detail.changed_ns == 0 && (removes || detail.is_created) {
-            exclusive.recall(&[listing_key(*directory)]);
+            lease.own.recall(&[listing_key(*directory)]);
         }
         if let Some(entry) = reply.entry.as_ref().filter(|_| is_new_directory && detail.is_created)
         {
@@ -400,7 +404,7 @@ impl State {
                 stripes,
                 names: Default::default(),
             };
-            exclusive.lease(fid, leased, bytes_max);
+            lease.add_directory(fid, leased, bytes_max);
         }
     }
 }

@@ -6,9 +6,12 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
+use bb_proto::Fid;
 use bb_proto::lease::{NamedAnswer, Version, Wanted};
 use bb_proto::meta::{Credentials, DirEntry};
+use bb_runtime::Instant;
 use futures_util::{StreamExt, stream};
 
 use super::query::Resolver;
@@ -26,35 +29,57 @@ const LISTINGS_MAX: usize = 4_096;
 /// A [`PageFiller`] caches only directories.
 const FILLER_BYTES_MAX: u64 = 4 << 20;
 
+/// The bytes of pages are counted anew after this time, in which a cached tree recalls them all.
+const COUNT_TIME: Duration = Duration::from_secs(300);
+/// For this long after a write-back tree has not lent a file, a server opens its neighbours at once.
+const UNLENT_TIME: Duration = Duration::from_secs(1);
+
 /// The use of pages since all answers of a tree were last recalled.
 #[derive(Default)]
 pub struct Pages {
     /// The answers that no call had asked for.
     bytes: usize,
+    counted_until: Instant,
+    /// The directories of a write-back tree in which a query would only add a request, and until when.
+    unlent: BTreeMap<Fid, Instant>,
     /// For each page of a listing, the lookups of its names that needed a query.
     misses: BTreeMap<Key, u32>,
 }
 
-impl State {
-    /// False once pages have filled half of the cache. Further ones would displace each other.
-    pub fn wants_pages(&mut self, tree: u64) -> bool {
-        let bytes_max = self.store.bytes_max() / 2;
-        !self.is_write_back(tree)
-            && self.leases.get_mut(tree).is_some_and(|lease| lease.pages.bytes < bytes_max)
+impl Pages {
+    pub fn note_unlent(&mut self, directory: Fid, now: Instant) {
+        if self.unlent.len() >= LISTINGS_MAX {
+            self.unlent.clear();
+        }
+        self.unlent.insert(directory, now + UNLENT_TIME);
     }
 
-    fn count_page_bytes(&mut self, tree: u64, cached: &Cached) {
-        if let Some(lease) = self.leases.get_mut(tree) {
-            lease.pages.bytes += cached.bytes();
+    pub fn is_unlent(&self, directory: Fid, now: Instant) -> bool {
+        self.unlent.get(&directory).is_some_and(|until| now < *until)
+    }
+}
+
+impl State {
+    /// False once pages have filled half of the cache. Further ones would displace each other.
+    pub fn wants_pages(&mut self, tree: u64, now: Instant) -> bool {
+        let pages = &mut self.leases.of(tree).pages;
+        if now >= pages.counted_until {
+            pages.counted_until = now + COUNT_TIME;
+            pages.bytes = 0;
         }
+        pages.bytes < self.store.bytes_max() / 2
     }
 
     /// Keeps the page that came with the answer for `key`.
-    pub fn add_page(&mut self, key: &Key, page: Vec<NamedAnswer>, own: Version) {
+    pub fn add_page(&mut self, key: &Key, page: Vec<NamedAnswer>, own: Version, now: Instant) {
         for NamedAnswer { name, answer } in page {
-            let cached = Arc::new(Cached { answer, data: Vec::new(), own, expires: None });
-            self.count_page_bytes(key.tree, &cached);
-            self.store.add_answer(key.of_neighbour(name), &cached);
+            let key = key.of_neighbour(name);
+            // The pages of a write-back tree overlap.
+            if self.valid_answer(&key, now).is_none_or(|known| known.answer.places.is_none()) {
+                let cached = Arc::new(Cached { answer, data: Vec::new(), own, expires: None });
+                self.leases.of(key.tree).pages.bytes += cached.bytes();
+                self.store.add_answer(key, &cached);
+            }
         }
     }
 }
@@ -82,7 +107,8 @@ impl Resolver<'_> {
         let is_placed = found.answer.known_places().is_some();
         // The read of a file that the buffer lacks needs a query of its own anyway.
         let is_unstaged = found.answer.places.is_some() && !is_placed && found.size() > 0;
-        if is_unstaged || !found.is_cacheable() || !self.cache.lock().wants_pages(step.tree) {
+        // The hosts of a write-back tree fill its pages themselves.
+        if is_unstaged || !found.is_cacheable() || self.cache.lock().is_write_back(step.tree) {
             return;
         }
         let Some(listing) = self.count_miss(step) else { return };
@@ -90,15 +116,15 @@ impl Resolver<'_> {
             let step = Step { name: entry.name.clone(), ..step.clone() };
             let key = Key::new(&step, Topic::Entry, self.caller);
             let is_needed = {
+                let now = self.client.rpc.rt().now();
                 let mut state = self.cache.lock();
-                state.wants_pages(step.tree)
-                    && state.valid_answer(&key, self.client.rpc.rt().now()).is_none()
+                state.wants_pages(step.tree, now) && state.valid_answer(&key, now).is_none()
             };
             // Some file systems list no types.
             let opens = is_placed && matches!(entry.kind << 12, libc::S_IFREG | 0);
             let topic = if opens { Topic::CONTENTS } else { Topic::Entry };
             if is_needed && let Some(cached) = self.fetch(&step, topic, Wanted::Places).await {
-                self.cache.lock().count_page_bytes(step.tree, &cached);
+                self.cache.lock().leases.of(step.tree).pages.bytes += cached.bytes();
             }
         };
         stream::iter(&listing.answer.entries).for_each_concurrent(FILLS_IN_FLIGHT, fill).await;

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use bb_erasure::crc32c;
 use bb_proto::lease::{
-    Answer, CONTENTS_BYTES_MAX, Query, Question, Wanted, exclusive_key, name_key, partition_of_name,
+    Answer, CONTENTS_BYTES_MAX, Query, Question, Wanted, exclusive_key, listing_key, name_key,
+    partition_of_name,
 };
 use bb_proto::meta::{self, Credentials};
 use bb_proto::{Code, Kind};
@@ -74,22 +75,31 @@ impl<'a> Resolver<'a> {
         let (directory, is_write_back) =
             (step.directory_fid(), self.cache.lock().is_write_back(step.tree));
         if is_write_back {
-            if matches!(topic, Topic::Asked(Question::List(_))) {
-                return None;
-            }
-            self.settle(step.tree, &[name_key(directory, &step.name)], false).await;
+            let key = match topic {
+                Topic::Asked(Question::List(_)) => listing_key(directory),
+                _ => name_key(directory, &step.name),
+            };
+            self.settle(step.tree, &[key], false).await;
         }
         let sent_at = self.client.rpc.rt().now();
         let mut query = self.query_for(step, &topic, wanted)?;
         let (own, is_leased) = {
             let mut state = self.cache.lock();
             query.holder = state.id;
-            query.with_page = state.wants_pages(step.tree);
+            query.with_page = state.wants_pages(step.tree, sent_at);
             let lease = state.leases.get_mut(step.tree).filter(|of| sent_at < of.expires)?;
             query.version = lease.version();
-            (lease.exclusive.version(), lease.leased(directory).is_some())
+            (lease.own.version(), lease.leased(directory).is_some())
         };
-        let (mut answer, data) = self.send(&query, step).await?;
+        query.is_not_exclusive = is_write_back && !is_leased;
+        let reply = self.send(&query, step).await;
+        if is_write_back
+            && topic == Topic::CONTENTS
+            && reply.as_ref().is_none_or(|(answer, _)| is_left_to_servers(answer))
+        {
+            self.cache.lock().leases.of(step.tree).pages.note_unlent(directory, sent_at);
+        }
+        let (mut answer, data) = reply?;
         if !is_leased && answer.keys.contains(&exclusive_key(directory)) {
             answer.keys.clear();
         }
@@ -100,7 +110,7 @@ impl<'a> Resolver<'a> {
         let cached = Arc::new(Cached { answer, data, own, expires });
         let key = Key::new(step, topic, self.caller);
         let mut state = self.cache.lock();
-        state.add_page(&key, page, own);
+        state.add_page(&key, page, own, sent_at);
         if key.topic == Topic::CONTENTS && stands_for_lookup(&cached.answer) {
             let entry = Cached { answer: cached.answer.clone(), data: Vec::new(), own, expires };
             state.store.add_answer(key.of_neighbour(step.name.clone()), &Arc::new(entry));
@@ -175,4 +185,10 @@ impl<'a> Resolver<'a> {
 /// read.
 const fn stands_for_lookup(answer: &Answer) -> bool {
     matches!(answer.errno, 0 | libc::ENOENT)
+}
+
+/// True if an answer about contents has found a regular file, and permits no local open.
+fn is_left_to_servers(answer: &Answer) -> bool {
+    answer.entry.as_ref().is_some_and(|entry| kind_of(entry) == libc::S_IFREG)
+        && (answer.keys.is_empty() || answer.capability.is_none())
 }

@@ -8,6 +8,7 @@ use bb_proto::meta::{
 };
 
 use super::TreeClient;
+use super::own_changes::is_change;
 use super::query::Resolver;
 use super::routes::{Route, Step, components, is_about, kind_of};
 use super::store::{Cached, Key, Topic};
@@ -100,17 +101,28 @@ impl Resolver<'_> {
         parents.pop()
     }
 
-    /// For a lookup that an open will follow: false if the file cannot be cached, so that a server
-    /// should open it instead.
-    async fn may_open_locally(&self, base: Option<&SignedHandle>, name: &[u8]) -> bool {
-        let route = self.cache.lock().route(base, name);
-        let Some(Route::Step(step, None)) = route else { return true };
-        if !self.cache.lock().is_write_back(step.tree) {
-            return true;
+    /// False if a file of a write-back tree is unlikely to be lent, so that a server should open it
+    /// without a query.
+    pub async fn may_open_locally(&self, base: Option<&SignedHandle>, path: &[u8]) -> bool {
+        let Some(Ok((tree, directory, name))) = self.parent(base, path).await else { return true };
+        let directory = directory.fid.into();
+        let now = self.client.rpc.rt().now();
+        let mut state = self.cache.lock();
+        let known = state.valid_answer(&Key::of_name(tree, directory, &name, self.caller), now);
+        known.is_some_and(|known| known.answer.places.is_some() || known.answer.errno != 0)
+            || !state.leases.of(tree).pages.is_unlent(directory, now)
+    }
+
+    /// Counts a change in a cached tree, or a lookup that an open for reading will follow.
+    fn count_call(&self, base: Option<&SignedHandle>, op: &NamespaceOp) {
+        let mut copy = op.clone();
+        let [Some(path), _] = copy.paths_mut() else { return };
+        let mut state = self.cache.lock();
+        match state.burst_at(base, path) {
+            Some(burst) if is_change(op) => burst.note_change(self.client.rpc.rt().now()),
+            Some(burst) => burst.note_read(),
+            None => {}
         }
-        self.client.take_lease(&self.cache, step.tree).await;
-        self.known(&step, Topic::Entry).is_some()
-            || self.cache.lock().leases.of(step.tree).leased(step.directory_fid()).is_some()
     }
 
     /// Looks up the subject of an operation that the cache may be able to answer.
@@ -240,6 +252,9 @@ impl TreeClient {
         };
         let will_read = detail == ReplyDetail::EntryAndOpen;
         let resolver = Resolver { registers, will_read, ..Resolver::new(self, caller).await };
+        if is_change(plain) || will_read {
+            resolver.count_call(bases[0].as_ref(), plain);
+        }
         let may_query = match plain {
             NamespaceOp::Lookup(op) if will_read => {
                 Box::pin(resolver.may_open_locally(bases[0].as_ref(), &op.path)).await
@@ -265,12 +280,26 @@ impl TreeClient {
         for base in bases.into_iter().flatten() {
             self.verify_ancestor(caller, base.fid.into()).await?;
         }
-        let is_outside = matches!(plain, NamespaceOp::Lookup(lookup)
-            if resolver.cache.lock().route(bases[0].as_ref(), &lookup.path).is_none());
+        // For a lookup: the tree of its place.
+        let looked_up = match plain {
+            NamespaceOp::Lookup(op) | NamespaceOp::Stat(op) => Some(
+                resolver.cache.lock().route(bases[0].as_ref(), &op.path).map(|route| route.tree()),
+            ),
+            _ => None,
+        };
         let reply = self.send_tracked(&resolver, op, detail).await?;
-        if let Some(entry) = reply.entry.as_ref().filter(|_| is_outside) {
+        let entry = reply.entry.as_deref();
+        let is_file =
+            reply.file.is_some() || entry.is_some_and(|entry| kind_of(entry) == libc::S_IFREG);
+        match (looked_up, entry) {
+            (Some(Some(tree)), _) if is_file => {
+                resolver.cache.lock().leases.of(tree).burst.note_lookup();
+            }
             // The file may have left a tree.
-            resolver.cache.lock().store.origins.remove(&entry.handle.fid.into());
+            (Some(None), Some(entry)) => {
+                resolver.cache.lock().store.origins.remove(&entry.handle.fid.into());
+            }
+            _ => {}
         }
         Ok(reply)
     }

@@ -71,7 +71,10 @@ pub fn is_about(cached: &Cached, expected: Option<Fid>) -> bool {
 }
 
 /// The directory and the name, unless the path has several components.
-fn single_name<'a>(base: Option<&SignedHandle>, path: &'a [u8]) -> Option<(Option<Fid>, &'a [u8])> {
+pub fn single_name<'a>(
+    base: Option<&SignedHandle>,
+    path: &'a [u8],
+) -> Option<(Option<Fid>, &'a [u8])> {
     let name = if base.is_none() { path.strip_prefix(b"/")? } else { path };
     let is_name = !name.contains(&b'/') && name != b"." && name != b"..";
     is_name.then(|| (base.map(|handle| handle.fid.into()), name))

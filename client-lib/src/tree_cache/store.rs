@@ -42,9 +42,13 @@ pub struct Key {
 
 impl Key {
     pub fn new(step: &Step, topic: Topic, caller: &Credentials) -> Self {
+        Self { topic, ..Self::of_name(step.tree, step.directory_fid(), &step.name, caller) }
+    }
+
+    /// The key of a lookup.
+    pub fn of_name(tree: u64, directory: Fid, name: &[u8], caller: &Credentials) -> Self {
         let user = (caller.uid, caller.gid, caller.groups.clone());
-        let (directory, name) = (step.directory_fid(), step.name.clone());
-        Self { directory, name, topic, tree: step.tree, user }
+        Self { directory, name: name.to_vec(), topic: Topic::Entry, tree, user }
     }
 
     /// The key of the same user's lookup of `name` in the same directory.
@@ -72,7 +76,7 @@ pub struct Cached {
     pub data: Vec<u8>,
     /// The version of the cache's own recalls before the query.
     pub own: Version,
-    /// For a directory of a write-back tree: when its times may have changed without a recall.
+    /// For a directory outside cached trees: when it may have changed without a recall.
     pub expires: Option<Instant>,
 }
 

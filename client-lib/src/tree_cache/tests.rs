@@ -6,7 +6,8 @@ use bb_proto::lease::{Answer, LEASE, RecallLog, Version, WatchReply};
 use bb_proto::meta::{Attributes, Credentials, SignedHandle};
 use proptest::prelude::*;
 
-use super::exclusive::{Directory, Exclusive};
+use super::bursts::Burst;
+use super::exclusive::Directory;
 use super::lease::Lease;
 use super::routes::{Route, Step};
 use super::store::{Origin, Topic};
@@ -26,7 +27,7 @@ fn cached(len: usize) -> Arc<Cached> {
 
 fn answer(version: Version, keys: Vec<u64>) -> Cached {
     let answer = Answer { version, keys, ..Answer::default() };
-    Cached { answer, data: Vec::new(), own: Lease::default().exclusive.version(), expires: None }
+    Cached { answer, data: Vec::new(), own: Lease::default().own.version(), expires: None }
 }
 
 fn at(ms: u64) -> Instant {
@@ -136,31 +137,30 @@ fn only_a_root_and_the_places_below_it_have_a_route() {
 fn directory_that_is_leased_again_is_counted_once() {
     // Room for the names of a few directories.
     const BYTES_MAX: usize = 8 << 10;
-    let log = RecallLog::new(7);
-    let mut exclusive = Exclusive::default();
-    let since = (log.version(), exclusive.version());
+    let mut lease = Lease::default();
+    let since = (lease.version(), lease.own.version());
     let empty = || Directory {
         since,
         attributes: Attributes::default(),
         stripes: vec![0],
         names: Default::default(),
     };
-    exclusive.lease(Fid(1), empty(), BYTES_MAX);
+    lease.add_directory(Fid(1), empty(), BYTES_MAX);
     for _ in 0..100 {
-        exclusive.lease(Fid(2), empty(), BYTES_MAX);
-        exclusive.add_name(Fid(2), b"name", BYTES_MAX);
+        lease.add_directory(Fid(2), empty(), BYTES_MAX);
+        lease.add_name(Fid(2), b"name", BYTES_MAX);
     }
-    assert!(exclusive.directory(&log, Fid(1)).is_some());
+    assert!(lease.leased(Fid(1)).is_some());
 }
 
 #[test]
 fn change_in_flight_keeps_its_keys_after_its_tree_has_ended() {
     let mut state = State::default();
-    state.exclusive(1).hold(&[5]);
-    let began = state.exclusive(1).version();
+    state.lease(1).own.hold(&[5]);
+    let began = state.lease(1).own.version();
     state.set_trees(&[]);
-    assert!(!state.exclusive(1).is_current(began, &[5]));
-    assert!(state.exclusive(1).release(began, &[5]));
+    assert!(!state.lease(1).own.is_current(began, &[5]));
+    assert!(state.lease(1).own.release(began, &[5]));
     state.set_trees(&[]);
     assert!(state.leases.by_tree().is_empty());
 }
@@ -168,9 +168,25 @@ fn change_in_flight_keeps_its_keys_after_its_tree_has_ended() {
 #[test]
 fn answer_from_a_dropped_lease_does_not_hide_a_later_own_change() {
     let mut state = State::default();
-    state.exclusive(1).recall(&[4]);
-    let answered = state.exclusive(1).version();
+    state.lease(1).own.recall(&[4]);
+    let answered = state.lease(1).own.version();
     state.set_trees(&[]);
-    state.exclusive(1).recall(&[5]);
-    assert!(!state.exclusive(1).is_current(answered, &[5]));
+    state.lease(1).own.recall(&[5]);
+    assert!(!state.lease(1).own.is_current(answered, &[5]));
+}
+
+#[test]
+fn burst_needs_more_changes_than_reads_and_ends_with_reads_or_a_pause() {
+    let mut burst = Burst::default();
+    for ms in 0..100 {
+        burst.note_change(at(ms));
+        burst.note_read();
+        assert!(!burst.is_on(at(ms)));
+    }
+    (0..100).for_each(|second| burst.note_change(at(second * 1_000)));
+    assert!(!burst.is_on(at(99_000)));
+    (0..1_000).for_each(|_| burst.note_change(at(100_000)));
+    assert!(burst.is_on(at(100_400)) && !burst.is_on(at(100_500)));
+    (0..64).for_each(|_| burst.note_read());
+    assert!(!burst.is_on(at(100_000)));
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bb_proto::lease::{LEASE, LEASE_ID_MASK, Version, WAIT_MAX, Watch, WatchReply, owner_of};
+use bb_proto::lease::{LEASE, Version, WAIT_MAX, Watch, WatchReply, owner_of};
 use bb_proto::{Kind, meta};
 use bb_runtime::Instant;
 use futures_channel::oneshot;
@@ -39,11 +39,13 @@ impl Watcher {
         let (rt, mut failures) = (self.rpc.rt(), 0);
         loop {
             let sent_at = rt.now();
-            let (version, expires, used_at) =
-                self.with_lease(|lease| (lease.version(), lease.expires, lease.used_at))?;
-            if sent_at.since(used_at) > IDLE_TIME {
+            let is_useless = |lease: &mut Lease| {
+                sent_at.since(lease.used_at) > IDLE_TIME || lease.burst.is_on(sent_at)
+            };
+            if self.with_lease(is_useless)? {
                 return self.release().await;
             }
+            let (version, expires) = self.with_lease(|lease| (lease.version(), lease.expires))?;
             let wait = expires.since(sent_at) > WAIT_MAX + REPLY_TIME;
             let reply = self.send(version, wait, false).await;
             let is_granted = reply.as_ref().is_some_and(|reply| reply.lease_ms > 0);
@@ -114,11 +116,11 @@ impl TreeClient {
     pub(super) async fn take_lease(&self, cache: &TreeCache, tree: u64) {
         let attempted = {
             let mut state = cache.lock();
-            while state.id == 0 {
-                state.id = self.rpc.rt().random_u64() & !LEASE_ID_MASK;
-            }
-            let id = state.id;
+            let id = state.own_id(self.rpc.rt());
             let lease = state.leases.of(tree);
+            if lease.burst.is_on(self.rpc.rt().now()) {
+                return;
+            }
             lease.used_at = self.rpc.rt().now();
             if lease.holder.is_none() {
                 let has_ended = lease.expires == Instant::ZERO && lease.waiters.is_none();

@@ -296,6 +296,12 @@ pub enum Mutant {
     ForgetNameResult,
     /// Invariant 22: an access to a directory does not recall its exclusive lease.
     KeepExclusiveLease,
+    /// Invariant 22: a change does not end the loan of its directory.
+    KeepLoan,
+    /// Invariant 22: a directory is lent while a change is in flight.
+    LendDuringChange,
+    /// Invariant 22: a new primary does not recall the loans of its predecessor.
+    ForgetLoans,
     /// Invariant 22: a deferred create that finds a file truncates it.
     LateCreateTruncates,
     /// Invariant 23: a renamed file is replaced on the BFS before it has its new name.

@@ -260,7 +260,7 @@ impl Filesystem for Bbfs {
                 (request, Mode::empty()),
                 &Subject::Node(id),
                 reply,
-                |caller, target| self.0.attributes_in_tree(caller, target, id.0).map(Ok),
+                |caller, target| self.0.leased_attributes(caller, target, id.0).map(Ok),
                 move |call| call.get_attributes(id.0),
             ),
         }

@@ -66,7 +66,7 @@ impl Mount {
     /// Connects to the cluster.
     pub fn connect(settings: &Settings, options: &Options) -> Result<Arc<Self>, String> {
         let caches = Caches::new(settings.mount_tree_cache_bytes);
-        let (workers, root_inode) = Workers::connect(options.clients, settings, &caches)?;
+        let (workers, root_inode) = Workers::connect(options.clients, settings, &caches.trees)?;
         Ok(Arc::new(Self {
             nodes: Mutex::new(Nodes::new(root_inode, workers.count())),
             workers,

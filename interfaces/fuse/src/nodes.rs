@@ -79,8 +79,6 @@ pub struct Node {
     pub attributes: Attributes,
     /// The reason for which `attributes` may answer its next requests.
     pub validity: Validity,
-    /// For a directory: the kernel has asked for its attributes since the last unlink in it.
-    pub was_examined: bool,
     /// A process has tried to copy the file onto itself.
     pub had_self_copy: bool,
     /// A process that reads the file has emptied its backing file, in order to copy it there.
@@ -400,6 +398,13 @@ impl Nodes {
     pub fn directory_at(&self, name: &Name) -> Option<Fid> {
         let node = self.nodes.get(self.by_name.get(name)?)?;
         node.handle.as_ref().filter(|_| is_directory(&node.attributes)).map(Handle::fid)
+    }
+
+    /// For a directory: the place at which the kernel last found it, and its FID.
+    pub fn named_directory(&self, id: u64) -> Option<(Target, Fid)> {
+        let name = self.nodes.get(&id)?.name.as_ref()?;
+        let fid = self.directory_at(name)?;
+        Some((self.child(name).ok()?.0, fid))
     }
 
     /// Returns the ids and names of at most `count` files that are not open and were looked up longest ago.

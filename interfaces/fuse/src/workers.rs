@@ -10,7 +10,7 @@ use std::sync::{Mutex, mpsc};
 use std::thread::JoinHandle;
 
 use bb_client::config::Settings;
-use bb_client::{Client, ClientOptions, Meter, Place};
+use bb_client::{Client, ClientOptions, Meter, Place, TreeCache};
 use bb_runtime::Rt;
 use fuser::Errno;
 use futures_channel::mpsc::{UnboundedReceiver, UnboundedSender, unbounded};
@@ -18,7 +18,6 @@ use futures_channel::oneshot;
 use futures_util::StreamExt;
 use futures_util::future::{Either, select};
 
-use crate::caches::Caches;
 use crate::caller::{Caller, Callers};
 use crate::early_writes::Turns;
 use crate::interrupt::{Interruptible, interrupted};
@@ -122,7 +121,7 @@ impl Workers {
     pub fn connect(
         count: usize,
         settings: &Settings,
-        caches: &Caches,
+        cache: &TreeCache,
     ) -> Result<(Self, u64), String> {
         let mut settings = settings.clone();
         settings.network = settings.network.shared_by(count);
@@ -131,9 +130,9 @@ impl Workers {
         for index in 0..count {
             let ((queue, jobs), (report, connected)) = (unbounded(), mpsc::channel());
             let settings = settings.clone();
-            let attach_caches = caches.attachment();
+            let cache = cache.clone();
             let thread = crate::daemon::spawn(&format!("client{index}"), move || {
-                run(index, &settings, attach_caches, &report, jobs)
+                run(index, &settings, cache, &report, jobs)
             })?;
             match connected.recv() {
                 Ok(inode) => root_inode = inode,
@@ -226,7 +225,7 @@ fn join(thread: JoinHandle<Result<(), String>>) -> Result<(), String> {
 fn run(
     index: usize,
     settings: &Settings,
-    attach_caches: impl FnOnce(&Client),
+    cache: TreeCache,
     connected: &mpsc::Sender<u64>,
     mut jobs: UnboundedReceiver<Job>,
 ) -> Result<(), String> {
@@ -249,7 +248,7 @@ fn run(
         client.set_strict(false);
         client.set_coherent(true);
         client.set_outlives_programs();
-        attach_caches(&client);
+        client.set_tree_cache(cache);
         let root = client
             .lookup(Place::Path(b"/"))
             .await

@@ -196,11 +196,12 @@ impl FileContext {
         boxed(|| async move { self.change_file(file, async { Ok(()) }).await })
     }
 
-    /// Recalls a key that only the cache `holder` can have, and that it never gets again.
-    pub async fn recall_from(&self, tree: u64, holder: u64, key: u64) -> Result<(), Failure> {
+    /// Recalls a key that only the cache `holder` can have, and that it never gets again. Returns true
+    /// if a holder may have missed a recall.
+    pub async fn recall_from(&self, tree: u64, holder: u64, key: u64) -> Result<bool, Failure> {
         let annex_epoch = self.shared.annex().epoch;
         let change = Change { tree, annex_epoch, holder, keys: vec![key], ..Change::default() };
-        self.acquire(&[change]).await.map(drop)
+        Ok(self.acquire(&[change]).await?.has_absent_holder)
     }
 
     /// Empties all caches of a tree.

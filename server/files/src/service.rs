@@ -601,7 +601,7 @@ impl FileService {
 
     /// Returns the fragment map and inline data of a small file, for the open reply. Region 0 is in
     /// the same partition as the record.
-    fn small_file_data(
+    pub fn small_file_data(
         &self,
         partition: &Partition,
         fid: Fid,

@@ -25,6 +25,13 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// Limits the buffers that reads take from the shard's pool.
 const BYTES_IN_FLIGHT: u64 = 4 << 20;
 
+/// The fragment map of a small file, if it covers all its `size` bytes.
+pub(crate) fn places_of(start: FileStart, size: u64) -> Option<Vec<u8>> {
+    let map = LookupReply::decode(&start.fragments).ok()?;
+    let buffered: u64 = map.fragments.iter().map(|(one, _)| u64::from(one.len)).sum();
+    (buffered == size && size <= map.zeros_from).then_some(start.fragments)
+}
+
 pub(super) struct Reader {
     ctx: FileContext,
     pub pool: BufPool,

@@ -66,6 +66,9 @@ pub struct HostConfig {
     /// A directory of a write-back tree splits at this many entries. All of them must fit into one
     /// log record.
     pub split_entries: u32,
+    /// Such a directory is not lent for this long after a change, so that a series of changes needs only
+    /// one recall.
+    pub loan_pause: Duration,
 }
 
 impl HostConfig {
@@ -89,6 +92,7 @@ impl Default for HostConfig {
             snapshot_pieces: PieceLimits::default(),
             combines_all_commits: false,
             split_entries: 512,
+            loan_pause: Duration::from_secs(1),
         }
     }
 }

@@ -194,7 +194,7 @@ impl Shard {
             wiring.devices.insert(id, wiring.id.index);
             failed_devices.keep(id, recovery.into_kept_table());
         }
-        let trees = WriteBack::new((&ctx).into(), resources.host.split_entries);
+        let trees = WriteBack::new((&ctx).into(), &resources.host);
         let ctx = Context { bfs: Rc::new(TreeBfs::new(trees.clone())), ..ctx };
         let budgets = super::space::budgets(resources.memory, &ctx);
         let metadata_bytes_max = budgets.metadata_bytes / u64::from(wiring.id.count);

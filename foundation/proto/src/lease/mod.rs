@@ -80,6 +80,14 @@ pub fn exclusive_key(directory: Fid) -> u64 {
     name_key(directory, b"//")
 }
 
+/// The key of the answers that a directory of a write-back tree has lent. See decision 63.
+pub fn loan_key(directory: Fid) -> u64 {
+    name_key(directory, b"/loan")
+}
+
+/// The key of all answers that the directories of a write-back tree have lent.
+pub const LOANS: u64 = 1;
+
 /// The partition whose primary owns the tree with this id.
 pub fn owner_of(tree: u64, partitions: u32) -> PartitionId {
     partition_of(Fid(tree.into()), RegionIndex(0), partitions)
@@ -181,6 +189,9 @@ pub struct Query {
     /// Asks for [`Answer::page`].
     #[prost(bool, tag = "9")]
     pub with_page: bool,
+    /// In a write-back tree: the holder claims no exclusive lease on the directory.
+    #[prost(bool, tag = "13")]
+    pub is_not_exclusive: bool,
     /// Without a question, the query is a lookup.
     #[prost(oneof = "Question", tags = "10, 11, 12")]
     pub question: Option<Question>,
@@ -206,7 +217,7 @@ pub enum Question {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
 #[repr(i32)]
 pub enum Wanted {
-    /// The reply's payload is the whole file. A write-back tree has only this form.
+    /// The reply's payload is the whole file.
     Payload = 0,
     /// The payload may be left out if the answer has the places of all data.
     PlacesOrPayload = 1,
@@ -347,6 +358,9 @@ pub struct FollowReply {
     /// True if the directory belongs to the tree, and is checked.
     #[prost(bool, tag = "3")]
     pub is_checked: bool,
+    /// True once all servers have protocol 22. An older one would change lent answers without a recall.
+    #[prost(bool, tag = "4")]
+    pub may_lend: bool,
 }
 
 /// The reply to `FileCacheable`, whose request is a [`PFid`](crate::meta::PFid).

@@ -1,9 +1,9 @@
-//! Answers requests for attributes on the FUSE thread, from the reply to an earlier request or from a
-//! tree's cache. That saves the switch to a worker, and often a request to a server.
+//! Answers requests for attributes on the FUSE thread, from the reply to an earlier request or under a
+//! lease. That saves the switch to a worker, and often a request to a server.
 
 use std::time::Duration;
 
-use bb_client::KernelAnswer;
+use bb_client::{Entry, KernelAnswer};
 use fuser::FileAttr;
 
 use crate::attributes::to_kernel;
@@ -17,14 +17,13 @@ pub const CAPABILITY_XATTR: &[u8] = b"security.capability";
 pub const ACL_PREFIX: &[u8] = b"system.posix_acl_";
 
 impl Mount {
-    /// A node's attributes for the thread `pid`, if they have just come with an open or an unlink.
+    /// A node's attributes for the thread `pid`, if they have just come with an open.
     pub fn recent_attributes(&self, id: u64, pid: u32) -> Option<(FileAttr, Duration)> {
         let mut nodes = lock(&self.nodes);
         if nodes.is_provisional(id) {
             return None;
         }
         let node = nodes.get(id)?;
-        node.was_examined = true;
         let now = now();
         let ttl = match node.validity.ends_create(pid, now) {
             true => Duration::ZERO,
@@ -71,16 +70,24 @@ impl Mount {
             || (is_always_listed && self.known_xattr_names(id).is_some_and(lacks))
     }
 
-    /// The attributes of the node `id`, which is the target, if a tree's cache has them.
-    pub fn attributes_in_tree(
+    /// The attributes of the node `id`, which is the target, if a lease covers them.
+    pub fn leased_attributes(
         &self,
         caller: &Caller,
         target: &Target,
         id: u64,
     ) -> Option<(FileAttr, Duration)> {
         let now = now();
-        let KernelAnswer { entry, timeout, .. } = self.tree_answer(caller, target, now)?;
-        Some(self.describe_under_tree_lease(&mut lock(&self.nodes), id, &entry.ok()?, timeout, now))
+        let lookup = |target: &Target, known| {
+            self.caches.trees.lookup_for_kernel(&caller.credentials, target.place(), known, now)
+        };
+        let by_name = || {
+            let (named, fid) = lock(&self.nodes).named_directory(id)?;
+            let is_same = |entry: &Entry| entry.handle.fid() == fid;
+            lookup(&named, Some(fid)).filter(|answer| answer.entry.as_ref().is_ok_and(is_same))
+        };
+        let KernelAnswer { entry, timeout, .. } = lookup(target, None).or_else(by_name)?;
+        Some(self.describe_under_lease(&mut lock(&self.nodes), id, &entry.ok()?, timeout, now))
     }
 
     /// True if a close of the node has no writes to send and no locks to release.

@@ -41,16 +41,18 @@ impl Mount {
                 return None;
             }
         }
-        if let Some(answer) = self.tree_answer(caller, target, now) {
-            return self.found_under_tree_lease(caller, name, answer, now);
+        let trees = &self.caches.trees;
+        let known = lock(&self.nodes).directory_at(name);
+        if let Some(answer) =
+            trees.lookup_for_kernel(&caller.credentials, target.place(), known, now)
+        {
+            return self.found_under_lease(caller, name, answer, now);
         }
-        if self.caches.trees.covers(target.place()) {
+        if trees.covers(target.place()) {
             return None;
         }
         let nodes = lock(&self.nodes);
-        let entry = self
-            .leased_directory(&nodes, caller, target, name, now)
-            .or_else(|| self.listed_entry(&nodes, caller, name, now))?;
+        let entry = self.listed_entry(&nodes, caller, name, now)?;
         let worker = nodes.default_worker(name);
         drop(nodes);
         Some(Ok(self.found(caller, name.clone(), &entry, worker)))
@@ -62,16 +64,7 @@ impl Mount {
         }
     }
 
-    pub(super) fn tree_answer(
-        &self,
-        caller: &Caller,
-        target: &Target,
-        now: Instant,
-    ) -> Option<KernelAnswer> {
-        self.caches.trees.lookup_for_kernel(&caller.credentials, target.place(), now)
-    }
-
-    fn found_under_tree_lease(
+    fn found_under_lease(
         &self,
         caller: &Caller,
         name: &Name,
@@ -91,12 +84,12 @@ impl Mount {
         let id = nodes.add(name.clone(), &entry, worker, caller);
         self.invalidator.limit_inodes(nodes.len());
         let (attributes, attributes_ttl) =
-            self.describe_under_tree_lease(&mut nodes, id, &entry, timeout, now);
+            self.describe_under_lease(&mut nodes, id, &entry, timeout, now);
         Some(Ok(Found { attributes, attributes_ttl, entry_ttl, generation }.for_node(&nodes, id)))
     }
 
     /// Like [`Self::describe`]. Under a lease, the kernel may also keep those of an open file.
-    pub(super) fn describe_under_tree_lease(
+    pub(super) fn describe_under_lease(
         &self,
         nodes: &mut Nodes,
         id: u64,
@@ -114,21 +107,6 @@ impl Mount {
             *expires = now + timeout;
         }
         (attributes, timeout)
-    }
-
-    fn leased_directory(
-        &self,
-        nodes: &Nodes,
-        caller: &Caller,
-        target: &Target,
-        name: &Name,
-        now: Instant,
-    ) -> Option<Entry> {
-        let known = nodes.directory_at(name)?;
-        let entry =
-            self.caches.directories.lookup(&caller.credentials, target.place(), known, now)?;
-        debug_assert!(is_directory(&entry.attributes) && entry.handle.fid() == known);
-        Some(entry)
     }
 
     /// An entry from the batch that the thread has fetched after a listing.

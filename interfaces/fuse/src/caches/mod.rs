@@ -17,8 +17,8 @@ mod walk;
 
 use std::sync::Mutex;
 
+use bb_client::TreeCache;
 use bb_client::attribute_cache::{AttributeCache, Reuse};
-use bb_client::{Client, DirectoryCache, TreeCache};
 
 pub use self::attributes::{ACL_PREFIX, CAPABILITY_XATTR};
 pub use self::threads::{Thread, ThreadName, Threads};
@@ -34,7 +34,7 @@ pub struct Caches {
     pub threads: Threads,
     /// The entries that were fetched after a listing.
     pub listed: Mutex<AttributeCache<Reader, u64>>,
-    pub directories: DirectoryCache,
+    /// The leased answers, also those outside trees.
     pub trees: TreeCache,
 }
 
@@ -44,18 +44,7 @@ impl Caches {
         Self {
             threads: Threads::within_descriptor_limit(),
             listed: Mutex::new(listed),
-            directories: DirectoryCache::default(),
             trees: TreeCache::for_kernel(tree_bytes_max),
-        }
-    }
-
-    /// Returns a function that makes a worker's client use the caches that all workers share.
-    pub fn attachment(&self) -> impl FnOnce(&Client) + Send + 'static {
-        let directories = self.directories.clone();
-        let trees = self.trees.clone();
-        |client| {
-            client.set_directory_cache(directories);
-            client.set_tree_cache(trees);
         }
     }
 

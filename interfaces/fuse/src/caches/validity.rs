@@ -14,7 +14,7 @@ pub enum Validity {
     Unknown,
     /// They came under the lease of a tree, and a change waits until the kernel has dropped them.
     TreeLease,
-    /// They came with another request, such as an open or an unlink, a moment ago.
+    /// They came with an open a moment ago.
     Recent { until: Instant },
     /// Like `Recent`. They came with the lookup that has made the parked open with this number.
     Parked { until: Instant, open: u64 },
@@ -40,11 +40,6 @@ pub enum Learned {
 }
 
 impl Validity {
-    /// For attributes from a request that was sent at `sent_at`.
-    pub fn recent(sent_at: Instant) -> Self {
-        Self::Recent { until: sent_at + SAME_CALL_TTL }
-    }
-
     /// The time for which all attributes stay valid, if they are.
     pub fn of_attributes(self, now: Instant) -> Option<Duration> {
         let (Self::Recent { until }
@@ -94,7 +89,9 @@ impl Validity {
                 *self = Self::Held { size, until, is_recent };
                 return is_recent;
             }
-            Learned::SameAttributes(sent_at) if may_be_stale => *self = Self::recent(sent_at),
+            Learned::SameAttributes(sent_at) if may_be_stale => {
+                *self = Self::Recent { until: sent_at + SAME_CALL_TTL }
+            }
             _ if *self == Self::TreeLease => {}
             _ => self.note_reply(),
         }

@@ -59,7 +59,11 @@ impl Call {
             let found = boxed(|| self.client.lookup(Place::Handle(&namesake))).await;
             lock(&self.mount.nodes).note_namesake(id, found.is_ok());
         }
-        let error = match self.client.lookup(self.target.place()).await {
+        let found = match boxed(|| self.lease_directory(id)).await {
+            Some(entry) => Ok(entry),
+            None => self.client.lookup(self.target.place()).await,
+        };
+        let error = match found {
             Ok(Entry { attributes, xattr_names, handle, .. }) => {
                 if is_directory(&attributes) {
                     lock(&self.mount.nodes).renew_handle(id, handle);
@@ -90,6 +94,17 @@ impl Call {
             _ => return Err(error),
         };
         Ok(self.described(id, &attributes, (links == 0).then_some(b"")))
+    }
+
+    /// Looks up a busy directory by its name, in order to lease it. The kernel drops a directory's
+    /// attributes at each change in it, and a relative path needs them again.
+    async fn lease_directory(&self, id: u64) -> Option<Entry> {
+        let (named, fid) = lock(&self.mount.nodes).named_directory(id)?;
+        if !self.wants_lease(fid).await {
+            return None;
+        }
+        let entry = self.client.lookup_with_lease(named.place(), fid).await.ok()?;
+        (entry.handle.fid() == fid).then_some(entry)
     }
 
     pub async fn set_attributes(self, id: u64, changes: Changes) -> Described {

@@ -11,7 +11,6 @@ use futures_util::future::join_all;
 
 use super::{Call, errno};
 use crate::attributes::{is_directory, is_regular};
-use crate::caches::Validity;
 use crate::caller::Caller;
 use crate::mount::{Mount, lock, now};
 use crate::nodes::{Name, Nodes, ROOT, Target};
@@ -72,7 +71,7 @@ pub async fn explain_stale_name(
         (nodes.get(parent).and_then(|node| node.handle.clone()), nodes.path_of(parent))
     };
     let Some(handle) = handle else { return Errno::ESTALE };
-    let was_leased = mount.caches.directories.forget(handle.fid());
+    let was_leased = mount.caches.trees.forget(handle.fid());
     match worker.client_for(caller).directory_fate(&handle, path.as_deref()).await {
         Ok(DirectoryFate::Removed) => Errno::ENOENT,
         Ok(DirectoryFate::Replaced) if was_leased => {
@@ -183,7 +182,7 @@ impl Call {
         let (found, has_opened) = if expects_open && directory.is_none() {
             boxed(|| self.lookup_to_read(&name)).await?
         } else if self.mount.caches.trees.covers(self.target.place()) {
-            let entry = boxed(|| self.client.lookup(self.target.place())).await;
+            let entry = self.fetch_entry(directory).await;
             (self.found_in_tree(name.clone(), entry).await?, false)
         } else {
             (self.lookup_outside_trees(name.clone(), directory).await?, false)
@@ -197,11 +196,22 @@ impl Call {
 
     /// True if the lookup of a known directory should ask for a lease. The preload library is another
     /// client, so each directory that it removes would wait for the leases of its own process.
-    async fn wants_lease(&self, directory: Fid) -> bool {
-        self.mount.caches.directories.is_busy(directory, now()) && !self.has_library().await
+    pub(super) async fn wants_lease(&self, directory: Fid) -> bool {
+        self.mount.caches.trees.is_busy(directory, now()) && !boxed(|| self.has_library()).await
     }
 
     /// `directory` is the one that the kernel last found under the name.
+    async fn fetch_entry(&self, directory: Option<Fid>) -> Result<Entry, Errno> {
+        let place = self.target.place();
+        let entry = match directory {
+            Some(known) if self.wants_lease(known).await => {
+                boxed(|| self.client.lookup_with_lease(place, known)).await
+            }
+            _ => boxed(|| self.client.lookup(place)).await,
+        };
+        entry.map_err(errno)
+    }
+
     async fn lookup_outside_trees(
         &self,
         name: Name,
@@ -224,13 +234,9 @@ impl Call {
             Plan::Batch(names) => boxed(|| self.fetch_batch(name.0, names, stamp)).await,
             _ => None,
         };
-        let place = self.target.place();
-        let entry = match (batched, directory) {
-            (Some(entry), _) => Ok(entry),
-            (None, Some(known)) if boxed(|| self.wants_lease(known)).await => {
-                boxed(|| self.client.lookup_with_lease(place, known)).await.map_err(errno)
-            }
-            (None, _) => boxed(|| self.client.lookup(place)).await.map_err(errno),
+        let entry = match batched {
+            Some(entry) => Ok(entry),
+            None => self.fetch_entry(directory).await,
         };
         let entry = entry
             .inspect_err(|error| self.mount.note_failed_lookup(&self.caller, &name, *error))?;
@@ -246,12 +252,12 @@ impl Call {
     pub(super) async fn found_in_tree(
         &self,
         name: Name,
-        entry: bb_client::Result<Entry>,
+        entry: Result<Entry, Errno>,
     ) -> Result<Found, Errno> {
         if let Some(found) = self.mount.cached_lookup(&self.caller, &self.target, &name) {
             return found;
         }
-        let entry = self.with_buffered_writes(entry.map_err(errno)?).await?;
+        let entry = self.with_buffered_writes(entry?).await?;
         let worker = lock(&self.mount.nodes).default_worker(&name);
         Ok(Found { entry_ttl: Duration::ZERO, ..self.found(name, &entry, worker) })
     }
@@ -307,26 +313,10 @@ impl Call {
         self.refuse_copier(&name).await?;
         self.refuse_forced_self_copy(&name).await?;
         self.close_unused().await;
-        // The kernel drops the directory's attributes, and a relative path needs them again.
-        let will_be_examined = lock(&self.mount.nodes)
-            .get(name.0)
-            .is_some_and(|directory| std::mem::take(&mut directory.was_examined));
-        let sent_at = now();
-        let directory = if will_be_examined {
-            self.client.unlink_and_describe(self.target.place()).await
-        } else {
-            self.client.unlink_at(self.target.place()).await.map(|()| None)
-        };
-        let directory = directory.map_err(errno)?;
+        self.client.unlink_at(self.target.place()).await.map_err(errno)?;
         let mut nodes = lock(&self.mount.nodes);
         nodes.note_removal(&name);
         nodes.note_vacated(name.clone(), self.worker.index);
-        if let Some(Entry { attributes, xattr_names, .. }) = directory {
-            self.mount.describe(&mut nodes, name.0, &attributes, xattr_names.as_deref());
-            if let Some(node) = nodes.get(name.0) {
-                node.validity = Validity::recent(sent_at);
-            }
-        }
         Ok(())
     }
 

@@ -9,12 +9,12 @@ use bb_proto::lease::{
     Answer, CONTENTS_BYTES_MAX, Query, Question, Wanted, file_key, listing_key, name_key,
 };
 use bb_proto::meta::{FileHandle, Namespace as Request, OpReaddir};
-use bb_proto::{Code, Failure, Fid, LookupReply};
+use bb_proto::{Code, Failure, Fid};
 
 use super::answer_cache::Filled;
 use crate::Namespace;
 use crate::access::is_regular;
-use crate::contents::Reader;
+use crate::contents::{Reader, places_of};
 
 pub(super) fn declined() -> Filled {
     (Answer { is_declined: true, ..Answer::default() }, Rc::default())
@@ -39,14 +39,6 @@ pub(super) fn may_be_read(answer: &Answer) -> bool {
 /// The answer to a query for the contents of any other file.
 fn without_contents(found: Answer, wanted: Wanted) -> Filled {
     if wanted == Wanted::Payload { declined() } else { (found, Rc::default()) }
-}
-
-/// The fragment map of an open file, if it covers all its `size` bytes.
-fn places_of(open: &FileHandle, size: u64) -> Option<Vec<u8>> {
-    let fragments = &open.start.as_ref()?.fragments;
-    let map = LookupReply::decode(fragments).ok()?;
-    let buffered: u64 = map.fragments.iter().map(|(one, _)| u64::from(one.len)).sum();
-    (buffered == size && size <= map.zeros_from).then(|| fragments.clone())
 }
 
 pub(super) struct Filler {
@@ -150,7 +142,8 @@ impl Filler {
             self.reader.close(open);
             return if size == open.size { without_contents(found, wanted) } else { declined() };
         }
-        found.places = Some(places_of(open, size).unwrap_or_default());
+        found.places =
+            Some(open.start.clone().and_then(|start| places_of(start, size)).unwrap_or_default());
         let has_data_at_hand = open.start.as_ref().is_some_and(|start| !start.contents.is_empty());
         let needs_payload = match wanted {
             Wanted::Payload => true,

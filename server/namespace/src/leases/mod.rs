@@ -125,7 +125,7 @@ impl LeaseService {
                         None => FollowReply {
                             recalls: everything(),
                             held: vec![EVERYTHING],
-                            is_checked: false,
+                            ..FollowReply::default()
                         },
                     })
                 }

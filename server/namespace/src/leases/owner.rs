@@ -2,20 +2,24 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use bb_cluster::Tree;
+use bb_cluster::{NodeEntry, Tree};
 use bb_files::FileContext;
 use bb_mutants::Mutant;
 use bb_proto::lease::{
     ABSENCE_MAX, Change, EVERYTHING, Follow, FollowReply, LEASE, LEASE_ID_MASK, LINGER_TIME,
     RecallLog, Version, WAIT_MAX, Watch, WatchReply,
 };
-use bb_proto::{Code, Failure};
+use bb_proto::meta::encode;
+use bb_proto::tree::TreeMoved;
+use bb_proto::{Code, Failure, Kind, ServiceClass};
 use bb_runtime::Instant;
 use bb_runtime::sync::Notify;
+use bb_transport::Outgoing;
+use futures_util::future::try_join_all;
 
 use super::direct_changes::Checks;
 
@@ -99,12 +103,13 @@ pub(super) struct Owner {
     log: RefCell<RecallLog>,
     holders: RefCell<Holders>,
     holds: RefCell<BTreeMap<u64, Hold>>,
+    may_lend: Cell<bool>,
 }
 
 impl Owner {
     pub fn new(ctx: &FileContext, tree: &Tree, grace_until: Instant) -> Rc<Self> {
         let had_predecessor = grace_until != Instant::ZERO;
-        Rc::new(Self {
+        let owner = Rc::new(Self {
             ctx: ctx.clone(),
             tree: tree.clone(),
             checks: Checks::default(),
@@ -115,7 +120,12 @@ impl Owner {
             log: RefCell::new(RecallLog::new(ctx.rt.random_u64().max(1))),
             holders: RefCell::default(),
             holds: RefCell::default(),
-        })
+            may_lend: Cell::new(false),
+        });
+        if tree.write_back.is_some() {
+            ctx.rt.spawn(Self::await_upgrade(Rc::downgrade(&owner)));
+        }
+        owner
     }
 
     /// True if answers may be cached.
@@ -265,12 +275,12 @@ impl Owner {
             self.log.borrow_mut().recall(&[key]);
             self.log.borrow().version().sequence
         });
+        let leases = holder & !LEASE_ID_MASK..=holder | LEASE_ID_MASK;
         let is_used = || {
-            let leases = holder & !LEASE_ID_MASK..=holder | LEASE_ID_MASK;
             let holders = self.holders.borrow();
             holders
                 .by_id
-                .range(leases)
+                .range(leases.clone())
                 .any(|(_, (seen, until))| *seen < sequence && rt.now() < *until)
         };
         // The cache has usually gone, and the others learn the recall with their next renewal.
@@ -283,6 +293,10 @@ impl Owner {
                 return false;
             }
             let _ = rt.timeout(EXPIRY_INTERVAL, self.progress.notified()).await;
+        }
+        // A lease that has expired without the acknowledgement makes its holder absent.
+        if self.holders.borrow().by_id.range(leases).any(|(_, (seen, _))| *seen < sequence) {
+            self.expire_holders();
         }
         true
     }
@@ -317,6 +331,29 @@ impl Owner {
         let (holds, now) = (self.holds.borrow(), self.ctx.rt.now());
         let held = holds.values().filter(|hold| now < hold.until).flat_map(|hold| &hold.keys);
         let held = if self.is_caching() { held.copied().collect() } else { vec![EVERYTHING] };
-        FollowReply { recalls: self.log.borrow().since(follow.version), held, is_checked }
+        let recalls = self.log.borrow().since(follow.version);
+        FollowReply { recalls, held, is_checked, may_lend: self.may_lend.get() }
+    }
+
+    /// Permits loans once all servers have protocol 22, which shows in their knowing `TreeMoved`.
+    async fn await_upgrade(owner: Weak<Self>) {
+        while let Some(this) = owner.upgrade() {
+            let ctx = this.ctx.clone();
+            let map = ctx.shared.map();
+            let ask = async |node: &NodeEntry| {
+                let body = encode(&TreeMoved::default());
+                let request = Outgoing::new(Kind::TreeMoved, ServiceClass::Client, WAIT_MAX, body);
+                ctx.caller.call(&node.address.as_str().into(), request).await
+            };
+            let servers = map.nodes.iter().filter(|node| !node.witness && !node.has_left());
+            if try_join_all(servers.map(ask)).await.is_ok() {
+                this.may_lend.set(true);
+                // The next query makes each server fetch the new version, and this permission with it.
+                this.log.borrow_mut().recall(&[]);
+                return this.news.notify_all();
+            }
+            drop(this);
+            ctx.rt.sleep(LEASE).await;
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! Serves queries from this shard's cache. The shard has a copy of each tree's recall log, and
 //! updates it when a query names a later version.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -40,6 +40,15 @@ const KEPT_BYTES_MAX: usize = 16 << 10;
 struct Follower {
     log: RefCell<RecallLog>,
     held: RefCell<Rc<BTreeSet<u64>>>,
+    may_lend: Cell<bool>,
+}
+
+fn limit_page(page: &mut Vec<NamedAnswer>) {
+    let mut bytes = 0;
+    page.retain(|named| {
+        bytes += named.encoded_len();
+        bytes <= PAGE_BYTES_MAX
+    });
 }
 
 impl Follower {
@@ -63,7 +72,6 @@ impl Follower {
     /// The current answers in the page of `key`.
     fn page(&self, cache: &RefCell<AnswerCache>, key: &Rc<Key>) -> Vec<NamedAnswer> {
         let keys = cache.borrow().page_of(key);
-        let mut bytes = 0;
         let named = |key: &Rc<Key>| {
             let (answer, _) = match Mutant::PageRecalledAnswers.is_active() {
                 true => cache.borrow_mut().get(key)?,
@@ -72,11 +80,9 @@ impl Follower {
             let answer = Answer { version: self.version(), ..answer };
             Some(NamedAnswer { name: key.name.to_vec(), answer })
         };
-        let fits = |named: &NamedAnswer| {
-            bytes += named.encoded_len();
-            bytes <= PAGE_BYTES_MAX
-        };
-        keys.iter().filter_map(named).take_while(fits).collect()
+        let mut page = keys.iter().filter_map(named).collect();
+        limit_page(&mut page);
+        page
     }
 }
 
@@ -191,13 +197,8 @@ impl Queries {
         if tree.write_back.is_some() {
             match Box::pin(Filler::place_of(&self.namespace.write_back, request, query)).await? {
                 Some(place) => {
-                    return Box::pin(self.answer_at(
-                        (&place, directory),
-                        &follower,
-                        query,
-                        request,
-                    ))
-                    .await;
+                    return Box::pin(self.answer_at((place, directory), &follower, query, request))
+                        .await;
                 }
                 None if !is_ancestor => return Ok(declined()),
                 None => {}
@@ -296,7 +297,7 @@ impl Queries {
     /// Answers a query in a write-back tree, whose records need no cache on the servers.
     async fn answer_at(
         &self,
-        place: (&Place, Fid),
+        (place, directory): (Place, Fid),
         follower: &Follower,
         query: &Query,
         request: &Request,
@@ -308,14 +309,19 @@ impl Queries {
             return Ok(declined());
         }
         let (version, held) = (follower.version(), follower.held.borrow().clone());
-        let mut filled = self.filler.fill_at(request, query, place).await?;
-        let answer = &mut filled.0;
-        // The holder knows only that it had its exclusive lease at the version in its query.
-        let is_exclusive = answer.keys.contains(&exclusive_key(place.1));
-        answer.version = if is_exclusive { query.version } else { version };
-        if answer.keys.iter().chain(&[EVERYTHING]).any(|key| held.contains(key)) {
-            answer.keys.clear();
-        }
+        let may_lend = follower.may_lend.get();
+        let mut filled = self.filler.fill_at(request, query, (place, directory), may_lend).await?;
+        let date = |answer: &mut Answer| {
+            // The holder knows only that it had its exclusive lease at the version in its query.
+            let is_exclusive = answer.keys.contains(&exclusive_key(directory));
+            answer.version = if is_exclusive { query.version } else { version };
+            if answer.keys.iter().chain(&[EVERYTHING]).any(|key| held.contains(key)) {
+                answer.keys.clear();
+            }
+        };
+        date(&mut filled.0);
+        filled.0.page.iter_mut().for_each(|named| date(&mut named.answer));
+        limit_page(&mut filled.0.page);
         Ok(filled)
     }
 
@@ -377,6 +383,7 @@ impl Queries {
         }
         if follower.version() == reply.recalls.version {
             follower.held.replace(Rc::new(reply.held.iter().copied().collect()));
+            follower.may_lend.set(reply.may_lend);
         }
         Ok(reply)
     }

@@ -19,6 +19,38 @@ pub struct Request {
     pub tree: u64,
     #[prost(oneof = "Call", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15")]
     pub call: Option<Call>,
+    /// For a read whose result a client is to cache.
+    #[prost(message, optional, tag = "16")]
+    pub loan: Option<Loan>,
+}
+
+/// Asks a host to *lend* the names and files of a directory, and thus to recall them before they change.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Loan {
+    #[prost(fixed64, tag = "1")]
+    pub directory: u64,
+    /// The cache that asks, if it claims the exclusive lease. Otherwise 0.
+    #[prost(fixed64, tag = "2")]
+    pub holder: u64,
+    /// The directory is known to have no exclusive lease any more.
+    #[prost(bool, tag = "3")]
+    pub is_released: bool,
+    /// The read of a name also returns the following files in `entries`, and their local inodes.
+    #[prost(bool, tag = "4")]
+    pub with_page: bool,
+    /// See [`bb_proto::lease::FollowReply::may_lend`].
+    #[prost(bool, tag = "5")]
+    pub may_be_to_all: bool,
+}
+
+/// The clients that may cache the result of a read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
+#[repr(i32)]
+pub enum Lent {
+    No = 0,
+    /// The holder of the directory's exclusive lease.
+    ToHolder = 1,
+    ToAll = 2,
 }
 
 #[derive(Clone, PartialEq, Oneof)]
@@ -82,6 +114,9 @@ pub struct Transact {
     /// An open of the file that the transaction creates, whose records share its log write.
     #[prost(message, optional, tag = "2")]
     pub opening: Option<Opening>,
+    /// The holder of an exclusive lease may have missed its recall, and have files open.
+    #[prost(bool, tag = "3")]
+    pub has_absent_holder: bool,
 }
 
 /// An open that the coordinator has permitted. See [`bb_proto::meta::FileOpen`].
@@ -125,7 +160,7 @@ pub struct Opening {
 pub struct FileCall {
     #[prost(fixed64, tag = "1")]
     pub inode: u64,
-    #[prost(oneof = "FileAction", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
+    #[prost(oneof = "FileAction", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
     pub action: Option<FileAction>,
 }
 
@@ -159,6 +194,9 @@ pub enum FileAction {
     /// Gives a directory a new backing file, if its present one has the nonce of this subtree.
     #[prost(fixed32, tag = "11")]
     LeaveSubtree(u32),
+    /// Follows a change that the host has not made itself.
+    #[prost(message, tag = "12")]
+    EndLoan(()),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
@@ -296,6 +334,8 @@ pub struct StripeState {
     pub names: u64,
     #[prost(uint32, tag = "3")]
     pub subdirectories: u32,
+    #[prost(enumeration = "Lent", tag = "4")]
+    pub lent: i32,
 }
 
 /// An inode, as its host has read it.
@@ -317,6 +357,11 @@ pub struct Node {
     /// The file has no link and no open, so its data may be gone already.
     #[prost(bool, tag = "6")]
     pub is_deleted: bool,
+    #[prost(enumeration = "Lent", tag = "7")]
+    pub lent: i32,
+    /// For a lent file: see [`bb_proto::lease::Answer::places`].
+    #[prost(bytes = "vec", tag = "8")]
+    pub places: Vec<u8>,
 }
 
 /// The attributes in an inode itself.

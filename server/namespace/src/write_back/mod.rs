@@ -43,9 +43,11 @@ mod survey;
 pub(crate) mod transaction;
 pub(crate) mod view;
 
-use std::cell::{Cell, OnceCell};
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::rc::{Rc, Weak};
+use std::time::Duration;
 
 use bb_cluster::{Annex, Tree};
 use bb_proto::meta::BfsHandle;
@@ -57,6 +59,7 @@ pub use self::bfs::TreeBfs;
 pub use self::host::NameHost;
 use crate::hints::Hints;
 use bb_files::{FileContext, fid_of};
+use bb_partition::HostConfig;
 use bb_partition::names::records::ROOT;
 
 /// One shard's access to the write-back trees of the cluster.
@@ -66,6 +69,7 @@ pub struct WriteBack {
     /// The host of this shard's inodes.
     host: OnceCell<Weak<NameHost>>,
     split_entries: u32,
+    loan_pause: Duration,
     attempts: Cell<u64>,
     /// True once the BFS has refused `RENAME_NOREPLACE`.
     lacks_rename_flags: Cell<bool>,
@@ -73,6 +77,8 @@ pub struct WriteBack {
     stripes: Hints<(u64, u64), Rc<[u32]>>,
     /// The directories whose exclusive lease has ended for good.
     recalled: Hints<(u64, u64), ()>,
+    /// By tree: until when the holder of such a lease may have opens of which no server knows.
+    absent_until: RefCell<BTreeMap<u64, Instant>>,
     /// Until when a caller reaches a root by its registered path.
     admitted: Hints<roots::Admission, Instant>,
     /// The revisions of the moved trees to which no cached route leads any more.
@@ -93,16 +99,18 @@ pub struct WriteBack {
 }
 
 impl WriteBack {
-    /// `split_entries` is the size at which a directory splits.
-    pub fn new(ctx: FileContext, split_entries: u32) -> Rc<Self> {
+    /// Creates a shard's access.
+    pub fn new(ctx: FileContext, config: &HostConfig) -> Rc<Self> {
         Rc::new(Self {
             ctx,
             host: OnceCell::new(),
-            split_entries,
+            split_entries: config.split_entries,
+            loan_pause: config.loan_pause,
             attempts: Cell::new(0),
             lacks_rename_flags: Cell::new(false),
             stripes: Hints::default(),
             recalled: Hints::default(),
+            absent_until: RefCell::default(),
             admitted: Hints::default(),
             rerouted: Hints::default(),
             staging: Hints::default(),

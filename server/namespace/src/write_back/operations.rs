@@ -15,7 +15,7 @@ use bb_proto::{Code, Failure, Kind};
 use futures_util::stream::{self, StreamExt};
 
 use super::attributes::{xattr_names, xattr_value};
-use super::messages::{Job, Node, Scope};
+use super::messages::{FileAction, Job, Node, Scope};
 use super::names::NewFile;
 use super::permissions::{READ, Rules};
 use super::routing::Place;
@@ -418,9 +418,13 @@ impl InTree<'_> {
         let (bfs_handle, credentials) = (view.handle(committed.result), caller.clone());
         let times = FileTimes { bfs_handle, credentials, atime: op.atime, mtime: op.mtime };
         let ctx = &self.access.ctx;
-        match ctx.call_file::<_, Done>(Kind::FileTimes, view.fid(committed.result), &times).await {
+        let set = async {
+            ctx.call_file::<_, Done>(Kind::FileTimes, view.fid(committed.result), &times).await?;
+            view.call_file(committed.result, FileAction::EndLoan(())).await
+        };
+        match set.await {
             Err(failure) if failure.kind() == Code::StaleFile => Ok(reply),
-            result => result.map(drop).and(self.reply_about(&committed).await),
+            node => self.reply_with(&node?, &committed).await,
         }
     }
 }

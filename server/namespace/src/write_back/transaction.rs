@@ -237,8 +237,11 @@ impl View {
         });
         let own = steps.remove(&decider).unwrap_or_default();
         let participants: Vec<u32> = steps.keys().map(|partition| partition.0).collect();
+        let absent_until = self.trees.absent_until.borrow().get(&self.tree.id).copied();
+        let has_absent_holder = absent_until.is_some_and(|until| self.trees.ctx.rt.now() < until);
         let send = |to, transaction, opening| {
-            self.call(to, Call::Transact(Box::new(Transact { transaction, opening })))
+            let transact = Transact { transaction, opening, has_absent_holder };
+            self.call(to, Call::Transact(Box::new(transact)))
         };
         let prepare = |(to, steps)| send(to, Transaction { steps, ..common.clone() }, None);
         let mut outcome = Ok(NameOutcome::of(Verdict::Prepared));

@@ -6,16 +6,16 @@ use std::rc::Rc;
 use bb_bfs::DirPage;
 use bb_files::fid_of;
 use bb_mutants::Mutant;
-use bb_partition::names::records::{Entry, ROOT};
-use bb_proto::lease::exclusive_key;
+use bb_partition::names::records::{Entry, NamedEntry, ROOT};
+use bb_proto::lease::{ABSENCE_MAX, exclusive_key};
 use bb_proto::meta::{Attributes, BfsHandle, DirEntry};
 use bb_proto::write_back::{stripe_of, synthetic_handle};
 use bb_proto::{Code, Failure, Fid, Kind, PartitionId, RegionIndex};
 use futures_util::future::try_join_all;
 
 use super::messages::{
-    Call, FileAction, FileCall, INODES_MAX, Name, Node, Numbers, PAGE_ENTRIES, Reply, Request,
-    StripeState,
+    Call, FileAction, FileCall, INODES_MAX, Lent, Loan, Name, Node, Numbers, PAGE_ENTRIES, Reply,
+    Request, StripeState,
 };
 use super::{TreeRef, WriteBack, busy};
 
@@ -32,6 +32,8 @@ pub struct View {
     /// The cache for which a client's operation runs, or 0. With `None`, a server reads for itself,
     /// which ends no exclusive lease.
     pub holder: Option<u64>,
+    /// Set if a client is to cache the results.
+    pub loan: Option<Loan>,
 }
 
 /// The state of one name.
@@ -43,12 +45,15 @@ pub struct Slot {
     pub entry: Entry,
     /// The inode of the name. It is absent if the name is, or if the inode is lost.
     pub node: Option<Node>,
+    /// See [`Loan::with_page`].
+    pub page: Vec<NamedEntry>,
+    pub page_nodes: Vec<Node>,
 }
 
 impl WriteBack {
     /// The view of a server.
     pub fn view(self: &Rc<Self>, tree: TreeRef) -> View {
-        View { trees: self.clone(), tree, holder: None }
+        View { trees: self.clone(), tree, holder: None, loan: None }
     }
 }
 
@@ -91,7 +96,10 @@ impl View {
     }
 
     pub async fn call(&self, to: PartitionId, call: Call) -> Result<Reply, Failure> {
-        let request = Request { tree: self.tree.id, call: Some(call) };
+        let is_released =
+            |loan: &Loan| self.trees.recalled.get(&(self.tree.id, loan.directory)).is_some();
+        let loan = self.loan.map(|loan| Loan { is_released: is_released(&loan), ..loan });
+        let request = Request { tree: self.tree.id, call: Some(call), loan };
         bb_runtime::boxed(|| self.trees.ctx.call(Kind::Names, to, &request)).await
     }
 
@@ -141,7 +149,12 @@ impl View {
             return Ok(false);
         }
         let lease = exclusive_key(self.fid(directory));
-        Box::pin(self.trees.ctx.recall_from(self.tree.id, holder, lease)).await?;
+        if Box::pin(self.trees.ctx.recall_from(self.tree.id, holder, lease)).await? {
+            let now = self.trees.ctx.rt.now();
+            let mut absent_until = self.trees.absent_until.borrow_mut();
+            absent_until.retain(|_, until| now < *until);
+            absent_until.insert(self.tree.id, now + ABSENCE_MAX);
+        }
         recalled.set(key, ());
         Ok(true)
     }
@@ -157,15 +170,29 @@ impl View {
         loop {
             let partition = self.partition_of_name(directory, name);
             let read = Call::Read(Name { directory, name: name.to_vec() });
-            let Reply { stripe, entry, mut nodes, .. } = self.call(partition, read).await?;
+            let Reply { stripe, entry, entries, mut nodes, .. } =
+                self.call(partition, read).await?;
             let stripe = stripe.filter(|state| !state.stripe.is_removed);
             let stripe = stripe.ok_or_else(|| self.missing(partition))?;
             if !stripe.stripe.has(partition, name) {
                 let all = stripe.stripe.partitions.as_slice().into();
                 self.trees.stripes.set((self.tree.id, directory), all);
             } else if !self.admit(directory, stripe.stripe.holder).await? {
-                let (name, node) = (name.to_vec(), nodes.pop());
-                return Ok(Slot { directory, name, partition, stripe, entry, node });
+                if stripe.stripe.holder == 0 && self.loan.is_some() {
+                    // The host of an inode may have no stripe that says so.
+                    self.trees.recalled.set((self.tree.id, directory), ());
+                }
+                let has_node = nodes.first().is_some_and(|node| node.number == entry.current);
+                return Ok(Slot {
+                    directory,
+                    name: name.to_vec(),
+                    partition,
+                    stripe,
+                    entry,
+                    node: has_node.then(|| nodes.remove(0)),
+                    page: entries,
+                    page_nodes: nodes,
+                });
             }
         }
     }
@@ -264,6 +291,15 @@ impl View {
 
     /// The names after `after`, merged from all stripes.
     pub async fn list(&self, directory: u64, after: &[u8]) -> Result<DirPage, Failure> {
+        Ok(self.list_with_loan(directory, after).await?.0)
+    }
+
+    /// Like [`Self::list`]. Also returns the clients that may cache the page.
+    pub async fn list_with_loan(
+        &self,
+        directory: u64,
+        after: &[u8],
+    ) -> Result<(DirPage, Lent), Failure> {
         let list = async |partition: PartitionId| {
             let name = Name { directory, name: after.to_vec() };
             let reply = self.call(partition, Call::List(name)).await?;
@@ -279,6 +315,7 @@ impl View {
         let others = stripe.partitions.iter().skip(1).map(|other| list(PartitionId(*other)));
         let others = try_join_all(others).await?.into_iter().map(|(_, reply)| reply);
         let pages: Vec<Reply> = others.chain([own]).collect();
+        let lent = pages.iter().flat_map(|page| &page.stripe).map(StripeState::lent).min();
         // Beyond the end of any page, a name of its stripe may be missing.
         let end = pages.iter().filter_map(|page| page.next.clone()).min();
         let mut entries: Vec<_> = pages.into_iter().flat_map(|page| page.entries).collect();
@@ -290,7 +327,7 @@ impl View {
             inode: named.entry.current,
             kind: named.entry.kind,
         });
-        Ok(DirPage { entries: entries.collect(), last })
+        Ok((DirPage { entries: entries.collect(), last }, lent.unwrap_or(Lent::No)))
     }
 
     /// A recent path of an inode, if it has a known name.

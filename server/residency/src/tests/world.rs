@@ -302,7 +302,10 @@ impl World {
         };
         let host = PartitionHost::new((&ctx).into(), &journal, config, replay.0.finish());
         let files = FileService::new(FileContext::from(&ctx), Duration::from_secs(1));
-        let names = bb_namespace::Namespace::new((&ctx).into(), WriteBack::new((&ctx).into(), 512));
+        let names = bb_namespace::Namespace::new(
+            (&ctx).into(),
+            WriteBack::new((&ctx).into(), &HostConfig::default()),
+        );
         let elsewhere = Rc::new(Cell::new(None));
         let seen = Rc::new(PartitionView { host: host.clone(), elsewhere: elsewhere.clone() });
         let residency = ResidencyService::new(ctx.clone(), seen, files.clone());

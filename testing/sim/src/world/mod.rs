@@ -251,6 +251,8 @@ pub struct Site {
     pub metadata_bytes_max: Cell<u64>,
     /// The size at which future server processes split a directory of a write-back tree.
     pub split_entries: Cell<u32>,
+    /// By default, it is so short that most changes in a write-back tree end a loan.
+    pub loan_pause: Cell<Duration>,
     /// The concurrent backfills that future server processes allow each node.
     pub backfills_per_node: Cell<u32>,
     /// The buffers of each shard of future server processes, in bytes.
@@ -294,6 +296,7 @@ impl World {
             tally: RefCell::default(),
             metadata_bytes_max: Cell::new(64 << 20),
             split_entries: Cell::new(4),
+            loan_pause: Cell::new(Duration::from_millis(20)),
             backfills_per_node: Cell::new(bb_cluster::PlanLimits::default().backfills_per_node),
             pool_bytes: Cell::new(machine::POOL_BYTES),
             key: Cell::new(setup.authenticates.then_some(7)),

@@ -174,6 +174,7 @@ impl Machine {
                 snapshot_pieces: PieceLimits { items: 64, pause: Duration::from_micros(200) },
                 combines_all_commits: !self.site.setup.counts_traffic && self.number() % 2 == 1,
                 split_entries: self.site.split_entries.get(),
+                loan_pause: self.site.loan_pause.get(),
                 ..HostConfig::default()
             },
             memory: bb_server::sizing::MemorySettings::fixed(

@@ -46,6 +46,7 @@ mod tree_registry;
 mod unfinished;
 mod usage;
 mod write_back;
+mod write_back_loans;
 
 use std::rc::Rc;
 use std::time::Duration;

@@ -22,6 +22,11 @@ impl Hosted {
             None | Some(FileAction::Get(())) => {}
             Some(FileAction::Stat(())) => drop(self.refresh(number).await?),
             Some(FileAction::BeginWrite(())) => Box::pin(self.begin_write(number)).await?,
+            Some(FileAction::EndLoan(())) => {
+                self.end_loan_of(number).await?;
+                let node = self.node(number).await?.filter(|node| !node.is_deleted);
+                return node.ok_or_else(|| self.view.missing(self.partition.id()));
+            }
             Some(FileAction::ForgetFormer(nonce)) => {
                 return self.forget_former(number, nonce).await.map(|()| Node::default());
             }

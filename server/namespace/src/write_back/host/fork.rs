@@ -74,7 +74,12 @@ impl Hosted {
             }
             backing.set_contents(Contents::Adopted);
         }
-        self.change(self.with_stamp(number, backing, &found)?).await.map(|()| true)
+        self.change(self.with_stamp(number, backing, &found)?).await?;
+        if !is_own {
+            let nothing = std::future::ready(Ok(()));
+            Box::pin(self.view.trees.ctx.change_file(&self.view.handle(number), nothing)).await?;
+        }
+        Ok(true)
     }
 
     /// Whether the tree shows a direct edit. It does not if it has a whole version of its own, or if

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `reads` | entries, listings, inodes and scans |
 //! | `transactions` | logging transactions, and bringing prepared ones to an end |
+//! | `loans` | the directories whose names and files clients may cache |
 //! | `budget` | the memory that each user's names may take |
 //! | `opens` | opens, and the data of deferred creates |
 //! | `creation`, `backing` | creating backing files, and keeping them in step with their inodes |
@@ -17,6 +18,7 @@ mod backing;
 mod budget;
 mod creation;
 mod fork;
+mod loans;
 mod open_marks;
 mod opens;
 mod permissions;
@@ -36,16 +38,17 @@ use bb_partition::names::mutation::{Local, NameChange, NameMutation, NameOutcome
 use bb_partition::names::records::{Inode, ROOT};
 use bb_partition::{Mutation, Partition, PartitionHost};
 use bb_proto::meta::{decode, encode};
-use bb_proto::{Code, Failure, ServiceClass};
+use bb_proto::{Code, Failure, Rights, ServiceClass};
 use bb_residency::ResidencyService;
 use bb_runtime::boxed;
 use bb_transport::{Incoming, Response};
 use futures_util::future::LocalBoxFuture;
 
 use self::budget::Budget;
+use self::loans::Loans;
 use self::prepare::Preparations;
 use self::upkeep::Chore;
-use super::messages::{Call, FileCall, Reply, Request};
+use super::messages::{Call, FileCall, Loan, Reply, Request};
 use super::publish::Publishers;
 use super::view::View;
 use super::{WriteBack, busy};
@@ -58,6 +61,7 @@ pub struct NameHost {
     files: Rc<FileService>,
     residency: Rc<ResidencyService>,
     budget: Budget,
+    loans: Loans,
     /// Orders a file's opens and its drop. It is taken before the file lock.
     lifetimes: FileLocks,
     /// Orders the calls on a backing file. It is taken after the file lock.
@@ -111,6 +115,7 @@ impl NameHost {
             files,
             residency,
             budget: Budget::new(metadata_bytes_max),
+            loans: Loans::default(),
             lifetimes: FileLocks::default(),
             backings: FileLocks::default(),
             retirements: FileLocks::default(),
@@ -167,7 +172,7 @@ impl NameHost {
     ) -> LocalBoxFuture<'a, Result<Response, Failure>> {
         boxed(|| async move {
             let partition = self.partitions.addressed(&request.header)?;
-            let Request { tree, call } = decode(&request.body)?;
+            let Request { tree, call, loan } = decode(&request.body)?;
             let call =
                 call.ok_or_else(|| Failure::new(Code::Unsupported, "unknown call on names"))?;
             let outcome = |outcome| Reply { outcome, ..Reply::default() };
@@ -189,7 +194,7 @@ impl NameHost {
                     let reply = boxed(|| hosted.transact(*transact)).await?;
                     refuses_writes().map(|()| reply)?
                 }
-                (call, Some(hosted)) => hosted.serve(call).await?,
+                (call, Some(hosted)) => hosted.serve(call, loan).await?,
             };
             Ok(Response::body(encode(&reply)))
         })
@@ -197,21 +202,21 @@ impl NameHost {
 }
 
 impl Hosted {
-    async fn serve(&self, call: Call) -> Result<Reply, Failure> {
+    async fn serve(&self, call: Call, loan: Option<Loan>) -> Result<Reply, Failure> {
         let mut reply = Reply::default();
         match call {
-            Call::Read(name) => return boxed(|| self.read(name)).await,
-            Call::List(after) => return boxed(|| self.list(after)).await,
+            Call::Read(name) => return boxed(|| self.read(name, loan)).await,
+            Call::List(after) => return boxed(|| self.list(after, loan)).await,
             Call::Scan(scan) => return boxed(|| self.scan(scan)).await,
             Call::Transact(transact) => return boxed(|| self.transact(*transact)).await,
             Call::Prepare(prepare) => return boxed(|| self.prepare(prepare)).await,
-            Call::Nodes(numbers) => {
-                for number in numbers.inodes {
-                    reply.nodes.extend(boxed(|| self.node(number)).await?);
-                }
-            }
+            Call::Nodes(numbers) => return boxed(|| self.nodes(&numbers.inodes, loan)).await,
             Call::Open(opening) => {
                 reply.opened = Some(Box::new(boxed(|| self.open(&opening)).await?));
+                // From here on, the open keeps the file out of the caches.
+                if Rights(opening.rights).allows(Rights::WRITE) {
+                    self.end_loan_of(opening.inode).await?;
+                }
             }
             Call::File(call) => reply.nodes.push(boxed(|| self.serve_file(call)).await?),
             Call::Remove(numbers) => {

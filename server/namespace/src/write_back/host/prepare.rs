@@ -82,9 +82,14 @@ impl Hosted {
             }
         };
         let _ = rt.timeout(PREPARE_WAIT, ended).await;
+        let outcomes: Vec<_> = outcomes
+            .into_iter()
+            .map(|(number, outcome)| (number, outcome.borrow().clone()))
+            .collect();
+        Box::pin(self.end_local_opens(&request.inodes)).await?;
         let mut reply = Reply::default();
         for (number, outcome) in outcomes {
-            let Some(result) = outcome.borrow().clone() else {
+            let Some(result) = outcome else {
                 reply.inodes.push(number);
                 continue;
             };

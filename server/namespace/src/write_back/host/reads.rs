@@ -15,15 +15,18 @@ use bb_proto::Failure;
 use bb_proto::meta::{ByteCounts, FileState};
 
 use super::Hosted;
+use crate::contents::places_of;
 use crate::write_back::busy;
 use crate::write_back::messages::{
-    Name, Node, PAGE_ENTRIES, Reply, Scan, Selection, StripeState, attributes_of,
+    Lent, Loan, Name, Node, PAGE_ENTRIES, Reply, Scan, Selection, StripeState, attributes_of,
 };
 
 /// A read that waits for longer is repeated by its caller.
 const LOCK_WAIT: Duration = Duration::from_secs(5);
 /// The records that one request of a scan examines, in about a millisecond.
 const SCAN_RECORDS: usize = 20_000;
+/// The names that a host examines for a page of lent files.
+const LENT_PAGE_NAMES: usize = 63;
 /// A later mtime was set by utimens, and is not the time of a write.
 const CLOCK_SKEW_MAX_NS: i64 = 60_000_000_000;
 
@@ -69,24 +72,115 @@ impl Hosted {
         let state = self.partition.state();
         let found = state.names.tree(self.id()).directories().get(&directory)?;
         let (names, subdirectories) = (found.names, found.subdirectories);
-        Some(StripeState { stripe: found.stripe.clone(), names, subdirectories })
+        Some(StripeState { stripe: found.stripe.clone(), names, subdirectories, lent: 0 })
     }
 
-    pub(super) async fn read(&self, Name { directory, name }: Name) -> Result<Reply, Failure> {
+    /// Lends a stripe for the read that follows.
+    fn lend_stripe(&self, directory: u64, loan: Option<Loan>, starts: bool) -> Lent {
+        let loan = loan.filter(|loan| loan.directory == directory);
+        let Some((loan, state)) = loan.and_then(|loan| Some((loan, self.stripe(directory)?)))
+        else {
+            return Lent::No;
+        };
+        self.lend(&loan, Some(state.stripe.holder), starts)
+    }
+
+    fn lent_stripe(&self, directory: u64, lent: Lent) -> Option<StripeState> {
+        self.stripe(directory).map(|state| StripeState { lent: lent.into(), ..state })
+    }
+
+    pub(super) async fn read(&self, name: Name, loan: Option<Loan>) -> Result<Reply, Failure> {
+        let Name { directory, name } = name;
         if name.is_empty() {
             self.settled(Some(Key::Stripe(directory))).await?;
             return Ok(Reply { stripe: self.stripe(directory), ..Reply::default() });
         }
         self.unlocked(Key::Name(directory, &name)).await?;
         let entry = self.partition.state().names.tree(self.id()).entry(directory, &name);
-        let mut reply = Reply { stripe: self.stripe(directory), entry, ..Reply::default() };
+        let is_file = entry.current != 0 && !entry.is_directory();
+        let lent = self.lend_stripe(directory, loan, is_file);
+        let mut reply =
+            Reply { stripe: self.lent_stripe(directory, lent), entry, ..Reply::default() };
         if entry.current != 0 {
-            reply.nodes.extend(self.node(entry.current).await?.filter(|it| it.inode.links > 0));
+            let node = self.lent_node(entry.current, lent).await?;
+            reply.nodes.extend(node.filter(|node| node.inode.links > 0));
+        }
+        // A client asks again and again for a file that it cannot cache.
+        let is_cacheable = is_file && reply.nodes.iter().all(|node| node.is_cacheable);
+        if is_cacheable && lent != Lent::No && loan.is_some_and(|loan| loan.with_page) {
+            Box::pin(self.add_page(&mut reply, directory, &name, lent)).await?;
         }
         Ok(reply)
     }
 
-    pub(super) async fn list(&self, Name { directory, name }: Name) -> Result<Reply, Failure> {
+    /// Adds the names of the files that follow `name`, and those of their inodes that this partition has.
+    async fn add_page(
+        &self,
+        reply: &mut Reply,
+        directory: u64,
+        name: &[u8],
+        lent: Lent,
+    ) -> Result<(), Failure> {
+        {
+            let state = self.partition.state();
+            let found = state.names.tree(self.id()).directories().get(&directory);
+            for (name, entry) in
+                found.into_iter().flat_map(|found| found.after(name)).take(LENT_PAGE_NAMES)
+            {
+                let is_locked = state.names.is_locked(self.id(), Key::Name(directory, name));
+                if entry.current != 0
+                    && !entry.is_directory()
+                    && !is_locked
+                    && self.is_small(entry.current)
+                {
+                    reply.entries.push(NamedEntry {
+                        directory,
+                        name: name.to_vec(),
+                        entry: *entry,
+                    });
+                }
+            }
+        }
+        for named in &reply.entries {
+            reply.nodes.extend(self.lent_node(named.entry.current, lent).await?);
+        }
+        Ok(())
+    }
+
+    /// Reads those of the inodes that exist.
+    pub(super) async fn nodes(
+        &self,
+        numbers: &[u64],
+        loan: Option<Loan>,
+    ) -> Result<Reply, Failure> {
+        let mut reply = Reply::default();
+        // A page leaves out large files, whose blocks are counted on other servers.
+        let is_page = loan.is_some() && numbers.len() > 1;
+        for number in numbers.iter().copied().filter(|number| !is_page || self.is_small(*number)) {
+            let own = loan.filter(|loan| self.directory_of(number) == Some(loan.directory));
+            let lent = own.map_or(Lent::No, |loan| self.lend(&loan, None, true));
+            reply.nodes.extend(self.lent_node(number, lent).await?);
+        }
+        Ok(reply)
+    }
+
+    /// Like [`Self::node`], with the places of a file that is lent.
+    pub(super) async fn lent_node(&self, number: u64, lent: Lent) -> Result<Option<Node>, Failure> {
+        let mut node = self.node(number).await?;
+        if let Some(node) = node.as_mut().filter(|_| lent != Lent::No && !self.is_changing(number))
+        {
+            let size = node.attributes.size;
+            let start =
+                self.host.files.small_file_data(&self.partition, self.view.fid(number), size, None);
+            node.lent = lent.into();
+            node.places = start.and_then(|start| places_of(start, size)).unwrap_or_default();
+        }
+        Ok(node)
+    }
+
+    pub(super) async fn list(&self, after: Name, loan: Option<Loan>) -> Result<Reply, Failure> {
+        let Name { directory, name } = after;
+        let lent = self.lend_stripe(directory, loan, true);
         self.settled(Some(Key::Stripe(directory))).await?;
         let (state, mut reply) = (self.partition.state(), Reply::default());
         let Some(found) = state.names.tree(self.id()).directories().get(&directory) else {
@@ -103,7 +197,7 @@ impl Hosted {
         reply.entries = current.map(named).collect();
         let last = reply.entries.get(limit - 1);
         reply.next = last.map(|last| Name { directory, name: last.name.clone() });
-        Ok(Reply { stripe: self.stripe(directory), ..reply })
+        Ok(Reply { stripe: self.lent_stripe(directory, lent), ..reply })
     }
 
     /// Reads an inode with its file record.
@@ -136,7 +230,16 @@ impl Hosted {
             is_cacheable = !state.known || files.cacheable(&self.partition, fid).is_cacheable;
         }
         let stripe = self.stripe(number).filter(|_| inode.is_directory());
-        Node { number, inode, attributes, stripe, is_cacheable, is_deleted }
+        Node {
+            number,
+            inode,
+            attributes,
+            stripe,
+            is_cacheable,
+            is_deleted,
+            lent: 0,
+            places: Vec::new(),
+        }
     }
 
     /// A buffered write changes the ctime. The mtime in the record may also come from utimens, which

@@ -27,8 +27,14 @@ const fn name_change(mutation: &Mutation) -> Option<&NameChange> {
 impl Hosted {
     pub(super) async fn transact(
         &self,
-        Transact { transaction, opening }: Transact,
+        Transact { transaction, opening, has_absent_holder }: Transact,
     ) -> Result<Reply, Failure> {
+        if has_absent_holder {
+            self.note_absent_holder();
+        }
+        let changing = Rc::new(self.begin_change(self.inodes_changed_by(&transaction)));
+        let is_lent = !changing.try_end_loans().await;
+        self.keep_for_absent_holders(&transaction);
         let temporary = self.linked_temporary(&transaction);
         let _lifetime = match opening.as_ref().map(|opening| opening.inode).or(temporary) {
             Some(number) => Some(self.host.lifetimes.lock(self.view.fid(number)).await),
@@ -43,7 +49,7 @@ impl Hosted {
             }
             _ => self.check_active().and_then(|()| self.check_budget(&transaction)),
         };
-        if is_old || admitted.is_err() {
+        if is_old || is_lent || admitted.is_err() {
             // This may repeat a request that was admitted.
             reply.outcome = log(&self.partition, NameChange::Resolve(attempt)).await?;
             if reply.outcome.verdict() == Verdict::Rejected {
@@ -142,7 +148,7 @@ impl Hosted {
 
 impl NameHost {
     async fn send(&self, to: u32, call: Call) -> Result<NameOutcome, Failure> {
-        let request = Request { tree: 0, call: Some(call) };
+        let request = Request { tree: 0, call: Some(call), loan: None };
         let reply: Reply = self.trees.ctx.call(Kind::Names, PartitionId(to), &request).await?;
         Ok(reply.outcome)
     }

@@ -60,8 +60,10 @@ impl NameHost {
                 host.preparations.expire(rt.now());
                 host.publishers.expire(rt.now());
                 host.mark_open_files();
+                host.loans.sweep(rt.now(), |id| host.trees.tree(id).is_some());
                 let before = std::mem::take(&mut prepared);
                 for partition in host.partitions.partitions() {
+                    host.loans.note_tenure(&partition, host.trees.ctx.shared.map().epoch);
                     if partition.state().names.is_empty() {
                         continue;
                     }
@@ -114,7 +116,8 @@ impl NameHost {
         }
         let hosted = self.hosted(partition, tree).filter(|_| !table.unlinked().is_empty());
         for (hosted, inode) in hosted.iter().cycle().zip(table.unlinked()).take(drops) {
-            if !self.files.is_in_use(partition, hosted.view.fid(*inode)) {
+            if !self.files.is_in_use(partition, hosted.view.fid(*inode)) && !hosted.is_kept(*inode)
+            {
                 self.start(partition, Chore::Drop { tree, inode: *inode });
             }
         }
@@ -210,7 +213,7 @@ impl Hosted {
         // A prepared transaction may give a temporary file its name.
         self.unlocked(Key::Inode(number)).await?;
         let is_unlinked = self.live_inode(number).is_ok_and(|inode| inode.links == 0);
-        if !is_unlinked || files.is_in_use(&self.partition, fid) {
+        if !is_unlinked || files.is_in_use(&self.partition, fid) || self.is_kept(number) {
             return Ok(());
         }
         let distrust_stamp = async || {

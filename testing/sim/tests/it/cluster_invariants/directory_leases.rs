@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_client::{AttributeChanges, Client, DirectoryCache, Entry, Handle, Place};
+use bb_client::{AttributeChanges, Client, Entry, Handle, Place, TreeCache};
 use bb_cluster::{AnnexChange, Command};
 #[cfg(feature = "mutants")]
 use bb_mutants::Mutant;
@@ -23,7 +23,7 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 
 struct Host {
     process: Rc<ClientProcess>,
-    cache: DirectoryCache,
+    cache: TreeCache,
     /// The directory that was last seen under each name.
     known: RefCell<BTreeMap<(Option<Fid>, String), Fid>>,
     hits: Cell<u64>,
@@ -32,8 +32,8 @@ struct Host {
 impl Host {
     async fn new(world: &World) -> Self {
         let process = client(world).await;
-        let cache = DirectoryCache::default();
-        process.client.set_directory_cache(cache.clone());
+        let cache = TreeCache::for_kernel(64 << 20);
+        process.client.set_tree_cache(cache.clone());
         Self { process, cache, known: RefCell::default(), hits: Cell::new(0) }
     }
 
@@ -51,9 +51,9 @@ impl Host {
         let key = (parent.map(Handle::fid), name.to_owned());
         let known = self.known.borrow().get(&key).copied();
         let now = self.process.rt.now();
-        if let Some(entry) = known.and_then(|known| self.cache.lookup(&caller, place, known, now)) {
+        if let Some(answer) = self.cache.lookup_for_kernel(&caller, place, known, now) {
             self.hits.set(self.hits.get() + 1);
-            return Ok(entry);
+            return answer.entry;
         }
         let client = self.client().acting_as(caller);
         let found = match known {
@@ -61,7 +61,9 @@ impl Host {
             None => client.lookup(place).await,
         };
         let entry = found.map_err(|error| error.errno())?;
-        self.known.borrow_mut().insert(key, entry.handle.fid());
+        if entry.attributes.mode & libc::S_IFMT == libc::S_IFDIR {
+            self.known.borrow_mut().insert(key, entry.handle.fid());
+        }
         Ok(entry)
     }
 
@@ -269,7 +271,7 @@ fn invariant_32_every_kind_of_change_shows_on_both_hosts_when_it_returns() {
             done(client.mkdir(b"/a/b/d", 0o755)),
             done(client.rmdir(b"/a/b/d")),
         ] {
-            let (before, _) = join(own.lease("/a/b"), other.lease("/a/b")).await;
+            let (before, _) = Box::pin(join(own.lease("/a/b"), other.lease("/a/b"))).await;
             change.await;
             let truth = client.lookup(Place::Path(b"/a/b")).await.unwrap().attributes;
             assert_ne!(truth, before.attributes);
@@ -420,5 +422,39 @@ fn direct_change_shows_within_one_lease_and_at_once_without_the_setting() {
         switch(&world, true).await;
         world.rt.sleep(FAILOVER_TIME).await;
         host.lease("/b").await;
+    });
+}
+
+/// Creates files as a mount does. Returns the number of requests.
+async fn write_files(host: &Host, directory: &str) -> u64 {
+    let before = host.client().namespace_requests();
+    for number in 0..200 {
+        let parent = host.resolve(directory).await.expect("found").handle;
+        let name = number.to_string();
+        assert_eq!(host.lookup(0, Some(&parent), &name).await.err(), Some(libc::ENOENT));
+        let place = Place::Name(&parent, name.as_bytes());
+        let (file, _) = host.client().open_at(place, FLAGS, 0o644).await.expect("created");
+        file.close().await.expect("closed");
+    }
+    host.client().namespace_requests() - before
+}
+
+#[test]
+fn writer_in_a_cached_tree_takes_as_few_requests_as_outside_and_caches_again_afterwards() {
+    in_cluster(4, |world| async move {
+        let host = Host::new(&world).await;
+        for path in ["/out", "/out/d", "/tree", "/tree/d"] {
+            host.client().mkdir(path.as_bytes(), 0o755).await.unwrap();
+        }
+        host.client().cache_tree(b"/tree").await.unwrap();
+        world.rt.sleep(FAILOVER_TIME).await;
+        let outside = write_files(&host, "/out/d").await;
+        let inside = write_files(&host, "/tree/d").await;
+        assert!(inside * 10 <= outside * 11, "{inside} and {outside}");
+        world.rt.sleep(LEASE * 10).await;
+        host.resolve("/tree/d/5").await.unwrap();
+        let before = host.client().namespace_requests();
+        host.resolve("/tree/d/5").await.unwrap();
+        assert_eq!(host.client().namespace_requests(), before);
     });
 }

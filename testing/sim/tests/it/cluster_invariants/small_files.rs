@@ -389,6 +389,8 @@ fn lookup_that_opens_its_file_describes_it_alike_and_holds_off_writers() {
     simulate(async |world, client| {
         let reader = super::client(world).await;
         let reader = &reader.client;
+        // With a cache, the tree would lend the file instead.
+        reader.set_tree_cache(bb_client::TreeCache::new(0));
         client.mkdir(b"/t", 0o777).await.expect("made");
         client.write_back_tree(b"/t").await.expect("started");
         world.rt.sleep(Duration::from_secs(30)).await;

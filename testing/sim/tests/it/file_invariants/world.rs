@@ -277,8 +277,10 @@ impl World {
         let host = PartitionHost::new(env, &journal, HostConfig::default(), replay.finish());
         let parts = FileContext { rt: domain.clone(), caller, bfs, shared };
         let files = FileService::new(parts.clone(), self.grace.get());
-        let namespace =
-            bb_server::namespace::Namespace::new(parts.clone(), WriteBack::new(parts.clone(), 512));
+        let namespace = bb_server::namespace::Namespace::new(
+            parts.clone(),
+            WriteBack::new(parts.clone(), &HostConfig::default()),
+        );
         let finder = host.clone();
         let find = Rc::new(move |id| finder.partition(id));
         let sessions = SessionService::new(parts, find, namespace.clone(), files.clone(), LEASE, 0);

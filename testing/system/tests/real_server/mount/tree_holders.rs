@@ -1,4 +1,4 @@
-//! Local opens in cached trees, and the paths that pass a tree's ancestors.
+//! Local opens in trees, and the paths that pass a tree's ancestors.
 
 use std::fs;
 use std::os::fd::AsRawFd;
@@ -53,6 +53,32 @@ fn real_local_opens_outlive_their_name_and_paths_outside_a_tree_stay_exact() {
     fs::rename(cluster.bfs().join("top"), cluster.bfs().join("moved")).expect("renames");
     assert_eq!(errno(fs::write(mount.join("top/outside"), "lost")), libc::ENOENT);
     assert_eq!(fs::read(mount.join("moved/outside")).expect("reads"), b"data");
+}
+
+#[test]
+fn real_write_back_tree_lends_its_files_to_another_mount_until_they_change() {
+    if !can_mount() {
+        return;
+    }
+    let cluster = one_server();
+    let writer = TestMount::new(&cluster, &[]);
+    fs::create_dir(writer.join("tree")).expect("mkdir");
+    cluster.bbctl_ok(&["tree", "write-back", "/tree"]);
+    fs::create_dir(writer.join("tree/d")).expect("mkdir");
+    let old = vec![7; 100_000];
+    fs::write(writer.join("tree/d/a"), &old).expect("writes");
+    let reader = TestMount::new(&cluster, &[]);
+    wait_until_cached(&reader, "tree/d/a");
+    fs::write(writer.join("tree/d/a"), "new").expect("writes");
+    assert_eq!(fs::read(reader.join("tree/d/a")).expect("reads"), b"new");
+
+    fs::write(writer.join("tree/d/b"), &old).expect("writes");
+    wait_until_cached(&reader, "tree/d/b");
+    let open = fs::File::open(reader.join("tree/d/b")).expect("opens");
+    fs::remove_file(writer.join("tree/d/b")).expect("unlinks");
+    assert_eq!(errno(fs::metadata(reader.join("tree/d/b"))), libc::ENOENT);
+    assert_eq!(fs::read_dir(reader.join("tree/d")).expect("lists").count(), 1);
+    assert!(std::io::read_to_string(open).expect("reads").into_bytes() == old);
 }
 
 #[test]
