@@ -30,12 +30,29 @@ impl Hosted {
             Some(FileAction::ForgetFormer(nonce)) => {
                 return self.forget_former(number, nonce).await.map(|()| Node::default());
             }
+            Some(FileAction::Restrict(())) => Box::pin(self.restrict_in_turn(number)).await?,
             Some(action) => {
                 let _lock = self.host.backings.lock(self.view.fid(number)).await;
                 Box::pin(self.change_file(number, action)).await?;
             }
         }
         Ok(self.describe(number, self.live_inode(number)?, None))
+    }
+
+    /// One restriction serves all requests that have arrived before its start. It reads other partitions,
+    /// so the retries of slow requests could otherwise arrive faster than they end.
+    async fn restrict_in_turn(&self, number: u64) -> Result<(), Failure> {
+        let fid = self.view.fid(number);
+        let arrivals = &self.host.restrict_requests;
+        arrivals.update(|count| count + 1);
+        let own = arrivals.get();
+        let _lock = self.host.backings.lock(fid).await;
+        if self.host.restricted.get(&fid).is_none_or(|served| served < own) {
+            let served = arrivals.get();
+            self.change_file(number, FileAction::Restrict(())).await?;
+            self.host.restricted.set(fid, served);
+        }
+        Ok(())
     }
 
     async fn change_file(&self, number: u64, action: FileAction) -> Result<(), Failure> {

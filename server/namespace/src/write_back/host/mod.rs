@@ -27,7 +27,7 @@ mod reads;
 mod transactions;
 mod upkeep;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
@@ -75,6 +75,9 @@ pub struct NameHost {
     marked: RefCell<BTreeSet<open_marks::OpenFile>>,
     /// For each file in a sync, the permissions above it with which it was last checked.
     claimed: super::Hints<bb_proto::Fid, Vec<super::permissions::Rules>>,
+    /// The number of requests for a restriction, and the last of them that is served for each file.
+    restrict_requests: Cell<u64>,
+    restricted: super::Hints<bb_proto::Fid, u64>,
     /// The places in staged subtrees for the files that are being prepared.
     places: super::Hints<bb_proto::Fid, super::messages::SubtreePlace>,
     /// The background work in flight, by partition and tenure.
@@ -125,6 +128,8 @@ impl NameHost {
             reader: Reader::new(ctx),
             marked: RefCell::default(),
             claimed: super::Hints::default(),
+            restrict_requests: Cell::new(0),
+            restricted: super::Hints::default(),
             places: super::Hints::default(),
         });
         host.trees.host.get_or_init(|| Rc::downgrade(&host));
