@@ -49,7 +49,7 @@ impl Busy {
         }
     }
 
-    /// Counts a directory's lookups anew, because a series of own changes would end each lease.
+    /// Resets a directory's count of lookups, because a series of own changes would end each lease.
     pub fn note_change(&mut self, fid: Fid) {
         if let Some(known) = self.directories.get_mut(&fid) {
             known.lookups = Default::default();

@@ -62,7 +62,7 @@ pub use self::pages::PageFiller;
 /// The size of a client's own cache.
 pub(crate) const DEFAULT_MIB: u64 = 64;
 
-/// A cache for cached trees. Clones share it, so several clients of one cluster and one
+/// A cache of leased answers. Clones share it, so several clients of one cluster and one
 /// authenticated user can hold the same leases, from any thread.
 #[derive(Clone)]
 pub struct TreeCache(Arc<Mutex<State>>);
@@ -186,7 +186,7 @@ impl TreeClient {
 }
 
 impl Client {
-    /// The client's cache for cached trees. The default has 64 MiB.
+    /// The client's cache for trees. The default has 64 MiB.
     pub fn tree_cache(&self) -> TreeCache {
         self.inner.trees.cache()
     }

@@ -29,7 +29,7 @@ const LISTINGS_MAX: usize = 4_096;
 /// A [`PageFiller`] caches only directories.
 const FILLER_BYTES_MAX: u64 = 4 << 20;
 
-/// The bytes of pages are counted anew after this time, in which a cached tree recalls them all.
+/// The count of page bytes is reset at this interval, within which a cached tree recalls all answers.
 const COUNT_TIME: Duration = Duration::from_secs(300);
 /// For this long after a write-back tree has not lent a file, a server opens its neighbours at once.
 const UNLENT_TIME: Duration = Duration::from_secs(1);

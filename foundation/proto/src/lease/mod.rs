@@ -1,4 +1,4 @@
-//! Leases on cached trees. See invariant 21 (cached trees) and decision 56.
+//! Leases on trees. See invariant 21 (cached trees), and decisions 56 and 63.
 //!
 //! The *owner* of a tree is the primary of [`owner_of`]. A *holder*
 //! is a client's cache, and has one lease for the whole tree. Each cached [`Answer`] depends on a

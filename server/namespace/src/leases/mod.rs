@@ -1,4 +1,4 @@
-//! The leases and cached answers of cached trees, and the leases on other directories.
+//! The leases and cached answers of trees, and the leases on other directories.
 //! [`bb_proto::lease`] states the protocols. Nothing here is logged. Changes reach a tree's owner
 //! through `files::holds`.
 //!
