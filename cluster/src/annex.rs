@@ -78,6 +78,12 @@ pub struct Annex {
     /// The setting `directory-leases`. Absent before format 22.
     #[prost(message, optional, tag = "26")]
     pub directory_leases: Option<DirectoryLeases>,
+    /// The setting `read-cache`. Absent before format 23.
+    #[prost(bool, optional, tag = "27")]
+    pub read_cache: Option<bool>,
+    /// The kept directories, oldest first. Empty before format 23.
+    #[prost(message, repeated, tag = "28")]
+    pub keeps: Vec<crate::Keep>,
 }
 
 /// The setting `directory-leases`. No server may grant a lease while another would ignore it, so a
@@ -241,6 +247,15 @@ pub enum AnnexChange {
     /// Switches [`Annex::directory_leases`]. The first such command starts format version 22.
     #[prost(bool, tag = "66")]
     DirectoryLeases(bool),
+    /// Records that every node can read format version 23, and switches the read cache on.
+    #[prost(message, tag = "67")]
+    EnableFormat23(()),
+    /// Sets [`Annex::read_cache`]. It also starts format version 23.
+    #[prost(bool, tag = "68")]
+    ReadCache(bool),
+    /// Changes the registry of kept directories. It also starts format version 23.
+    #[prost(message, tag = "69")]
+    Keep(crate::KeepCommand),
 }
 
 /// See [`AnnexChange::Impairments`].
@@ -274,17 +289,23 @@ impl Annex {
         Self::decode(bytes).map_err(|error| MapError::Decode(error.to_string()))
     }
 
-    /// The annex as a client gets it, without the paths of trees and rules. The tools only count the
-    /// trees.
+    /// The annex as a client gets it, without the paths of trees, keeps and rules. The tools only
+    /// count the trees.
     #[must_use]
     pub fn for_clients(&self) -> Self {
-        Self { trees: vec![crate::Tree::default(); self.trees.len()], qos: None, ..self.clone() }
+        let trees = vec![crate::Tree::default(); self.trees.len()];
+        Self { trees, qos: None, keeps: Vec::new(), ..self.clone() }
     }
 
     /// The rules for quality of service.
     pub fn rules(&self) -> &crate::RuleSet {
         static NONE: crate::RuleSet = crate::RuleSet { epoch: 0, last_id: 0, rules: Vec::new() };
         self.qos.as_ref().unwrap_or(&NONE)
+    }
+
+    /// Whether every node can read format 23, and knows prestaged groups without parity.
+    pub const fn has_format_23(&self) -> bool {
+        self.read_cache.is_some()
     }
 
     /// The value of the setting `directory-leases`.

@@ -7,12 +7,13 @@ use prost::Message;
 
 use crate::annex::AnnexChange;
 use crate::event::Event;
+use crate::keeps::{KeepChange, KeepCommand};
 use crate::map::{ClusterMap, PartitionEntry, Quota};
 use crate::policy::Policy;
 use crate::trees::{TreeChange, TreeCommand};
 
 /// Version of the command encoding. A voter cannot apply a newer command, and must not skip it.
-pub const COMMAND_VERSION: u32 = 18;
+pub const COMMAND_VERSION: u32 = 19;
 /// The version of most changes of the map.
 const BASE_VERSION: u32 = 3;
 /// The version of [`Command::format_8`].
@@ -43,6 +44,8 @@ pub(crate) const FORMAT_20_VERSION: u32 = 16;
 pub(crate) const FORMAT_21_VERSION: u32 = 17;
 /// The version of [`AnnexChange::DirectoryLeases`].
 pub(crate) const DIRECTORY_LEASES_VERSION: u32 = 18;
+/// The version of the commands of format 23.
+pub(crate) const FORMAT_23_VERSION: u32 = 19;
 
 /// An entry of the Raft log.
 #[derive(Clone, PartialEq, Message)]
@@ -71,7 +74,7 @@ pub struct Command {
     /// A change of the annex. It counts only without a `change`.
     #[prost(
         oneof = "AnnexChange",
-        tags = "40, 41, 42, 43, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 62, 63, 64, 65, 66"
+        tags = "40, 41, 42, 43, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 62, 63, 64, 65, 66, 67, 68, 69"
     )]
     pub annex: Option<AnnexChange>,
 }
@@ -135,7 +138,8 @@ pub enum Change {
     /// Takes a device out of service permanently, with any blocks that it still holds.
     #[prost(message, tag = "21")]
     RetireDevice(DeviceIncarnation),
-    /// Switches auto-prestage on or off for a directory.
+    /// Switches auto-prestage on or off for a directory. Only stored Raft logs and the servers of
+    /// release 0.5 have it.
     #[prost(message, tag = "24")]
     AutoPrestage(AutoPrestage),
     /// Sets the quota of a group, or removes it.
@@ -493,6 +497,9 @@ impl Command {
             AnnexChange::Tree(TreeCommand { change: Some(change) }) if change.needs_format_16() => {
                 FORMAT_16_VERSION
             }
+            AnnexChange::EnableFormat23(()) | AnnexChange::ReadCache(_) | AnnexChange::Keep(_) => {
+                FORMAT_23_VERSION
+            }
             AnnexChange::DirectoryLeases(_) => DIRECTORY_LEASES_VERSION,
             AnnexChange::EnableFormat21(()) => FORMAT_21_VERSION,
             AnnexChange::EnableFormat20(())
@@ -516,6 +523,11 @@ impl Command {
     /// Creates a command for the registry of trees. Every node must be able to apply its version.
     pub fn tree(change: TreeChange) -> Self {
         Self::annex(AnnexChange::Tree(TreeCommand { change: Some(change) }))
+    }
+
+    /// Creates a command for the registry of kept directories.
+    pub fn keep(change: KeepChange) -> Self {
+        Self::annex(AnnexChange::Keep(KeepCommand { change: Some(change) }))
     }
 
     /// Creates a command that only records events. It is idempotent.

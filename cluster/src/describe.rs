@@ -25,6 +25,9 @@ impl Command {
             (None, Some(AnnexChange::DirectoryLeases(is_on))) => {
                 Some(format!("set directory-leases to {}", on_or_off(*is_on)))
             }
+            (None, Some(AnnexChange::ReadCache(is_on))) => {
+                Some(format!("set read-cache to {}", on_or_off(*is_on)))
+            }
             (None, Some(AnnexChange::JobRetention(seconds))) => {
                 Some(format!("set job-retention to {}", crate::Unit::Seconds.describe(*seconds)))
             }
@@ -61,10 +64,14 @@ impl Command {
             (_, Some(AnnexChange::EnableFormat19(()))) => enabled(19),
             (_, Some(AnnexChange::EnableFormat20(()))) => enabled(20),
             (_, Some(AnnexChange::EnableFormat21(()))) => enabled(21),
+            (_, Some(AnnexChange::EnableFormat23(()))) => enabled(23),
             (_, Some(AnnexChange::Rules(command))) => {
                 Vec::from_iter(command.event(state.annex.rules()))
             }
             (_, Some(AnnexChange::Tree(command))) => {
+                command.change.iter().filter_map(|change| change.event(&state.annex)).collect()
+            }
+            (_, Some(AnnexChange::Keep(command))) => {
                 command.change.iter().filter_map(|change| change.event(&state.annex)).collect()
             }
             (_, Some(AnnexChange::SetDomain(new))) => {
@@ -100,9 +107,11 @@ impl Command {
         let owner = |device| map.device(DeviceId(device)).map_or(0, |entry| entry.node);
         let one = |kind, node, text: String| vec![Event::new(kind, node, text)];
         match change {
-            Change::Create(_) | Change::Tick(_) | Change::Reconfigure(_) | Change::Voters(_) => {
-                Vec::new()
-            }
+            Change::Create(_)
+            | Change::Tick(_)
+            | Change::Reconfigure(_)
+            | Change::Voters(_)
+            | Change::AutoPrestage(_) => Vec::new(),
             Change::Join(join) => match map.nodes.iter().find(|node| node.log == join.log) {
                 Some(known) => one(EventKind::Device, known.id, "added devices".to_owned()),
                 // The node gets its id when the command is applied.
@@ -139,10 +148,9 @@ impl Command {
             Change::RetireDevice(name) => self.requested(EventKind::Device, owner(name.device)),
             Change::Drain(drain) => self.requested(EventKind::Drain, drain.node),
             Change::Recover(_) => self.requested(EventKind::Lost, 0),
-            Change::Settings(_)
-            | Change::Policy(_)
-            | Change::AutoPrestage(_)
-            | Change::Quota(_) => self.requested(EventKind::Settings, 0),
+            Change::Settings(_) | Change::Policy(_) | Change::Quota(_) => {
+                self.requested(EventKind::Settings, 0)
+            }
         }
     }
 }
@@ -224,10 +232,6 @@ fn admin_action(change: &Change) -> Option<String> {
         Change::Settings(_) | Change::Policy(_) => {
             let given = SETTINGS.iter().filter_map(|setting| setting.describe(change));
             Some(format!("set {}", given.collect::<Vec<_>>().join(", ")))
-        }
-        Change::AutoPrestage(new) => {
-            let state = on_or_off(new.on);
-            Some(format!("switch auto-prestage {state} for {}", new.directory.escape_ascii()))
         }
         Change::Quota(Quota { gid, limit_bytes }) => Some(match limit_bytes {
             Some(bytes) => format!("set the quota of group {gid} to {bytes} bytes"),

@@ -54,6 +54,7 @@ event_kinds! {
     Lost, "lost", "Partitions were abandoned, or their loss was accepted";
     Restore, "restore", "The Raft majority was restored";
     Tree, "tree", "A cached or write-back tree was started or ended";
+    Keep, "keep", "The keep of a directory was started, renewed or ended";
 }
 
 /// One entry of the log.
@@ -100,7 +101,8 @@ impl Event {
     /// contain anything, so each text ends where its first path starts.
     #[must_use]
     pub fn without_paths(&self) -> Self {
-        if !self.is(EventKind::Tree) && !self.is(EventKind::Settings) {
+        let with_paths = [EventKind::Tree, EventKind::Keep, EventKind::Settings];
+        if !with_paths.into_iter().any(|kind| self.is(kind)) {
             return self.clone();
         }
         let cut = |text: &str| match text.split_once(" /") {

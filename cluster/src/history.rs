@@ -28,9 +28,9 @@ pub enum MapUpdate {
 /// The recipient of a map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Audience {
-    /// A server or an administrator.
+    /// A server.
     Trusted,
-    /// An ordinary user, who does not get [`ClusterMap::auto_prestage`].
+    /// A client, which does not get the paths in [`ClusterMap::auto_prestage`].
     User,
 }
 

@@ -19,6 +19,7 @@ mod geometry;
 mod heartbeat_graph;
 mod history;
 mod impairment;
+mod keeps;
 mod limits;
 mod map;
 mod placement;
@@ -69,6 +70,7 @@ pub use geometry::{FailureDomain, Layout, candidates, layout, layout_over};
 pub use heartbeat_graph::{MONITORS_PER_NODE, monitored_by, monitors_of};
 pub use history::{Audience, MapHistory, MapUpdate};
 pub use impairment::{ImpairmentDecision, ImpairmentInput, decide_impairments};
+pub use keeps::{Footprint, Keep, KeepChange, KeepCommand, KeepEnd, Measurement};
 pub use limits::MASS_FAILURE_TICKS;
 pub use map::{
     ClusterMap, DeviceEntry, DeviceState, MapError, NodeEntry, NodeState, PartitionEntry,

@@ -276,7 +276,7 @@ pub struct ClusterMap {
     /// Settings that differ from their defaults. Read them with [`Self::policy`].
     #[prost(message, optional, tag = "22")]
     pub policy: Option<Policy>,
-    /// The directories with auto-prestage, sorted. Each starts with a slash and has no empty names.
+    /// The directories that had auto-prestage in release 0.5, sorted. The list has no effect.
     #[prost(bytes = "vec", repeated, tag = "23")]
     pub auto_prestage: Vec<Vec<u8>>,
     /// The quotas, sorted by group.
@@ -467,14 +467,6 @@ impl ClusterMap {
     /// Whether `node` is a voter, and a node that is not draining could take over its vote.
     pub fn vote_can_move(&self, node: &NodeEntry) -> bool {
         node.voter != 0 && self.nodes.iter().any(|n| n.is_active() && n.voter == 0 && !n.draining)
-    }
-
-    /// Whether the absolute `path` is below a directory with auto-prestage.
-    pub fn has_auto_prestage(&self, path: &[u8]) -> bool {
-        self.auto_prestage.iter().any(|directory| {
-            let rest = path.strip_prefix(directory.as_slice());
-            rest.is_some_and(|rest| directory == b"/" || rest.starts_with(b"/"))
-        })
     }
 
     /// The quota of a group in bytes, if it has one.

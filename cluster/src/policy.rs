@@ -149,6 +149,13 @@ settings! {
         change: |number| crate::AnnexChange::DirectoryLeases(number != 0),
     });
 
+    "read-cache", Switch,
+    "Whether data that is read again enters the buffer",
+    other(Storage::Annex {
+        read: |annex| annex.read_cache.unwrap_or(false).into(),
+        change: |number| crate::AnnexChange::ReadCache(number != 0),
+    });
+
     "lease", Millis,
     "Length of a node's lease; a failover waits for its end",
     map(lease_ms);

@@ -42,6 +42,9 @@ pub struct Tree {
     /// For a write-back tree.
     #[prost(message, optional, tag = "7")]
     pub write_back: Option<WriteBack>,
+    /// The user's keep of the root has started this cached tree, and ends it. From format 23 on.
+    #[prost(bool, tag = "8")]
+    pub is_for_keep: bool,
 }
 
 /// The further state of a write-back tree.
@@ -381,6 +384,9 @@ impl Annex {
                 return Err(format!("it {relation} {old}, and trees cannot be nested"));
             }
             None => {}
+        }
+        if new.is_for_keep && !self.keeps.iter().any(|keep| keep.has_started(new)) {
+            return Err("its keep has ended".into());
         }
         if self.forbids_trees {
             return Err("an administrator has forbidden new trees".into());

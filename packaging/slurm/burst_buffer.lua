@@ -10,8 +10,13 @@ local DIRECTIVE = "#BB_LUA"
 local MESSAGES_MAX = 20
 local NAME_BYTES_MAX = 4096
 local KEYWORDS = {
-    IN = true, CACHE_TREE = true, WRITE_BACK_TREE = true,
+    IN = true, CACHE_TREE = true, WRITE_BACK_TREE = true, KEEP = true,
     SYNC = true, PURGE = true, RETAIN = true, DISCARD = true,
+}
+local KEEP_SECONDS_MAX = 365 * 86400
+local UNIT_SECONDS = {
+    w = 604800, wk = 604800, week = 604800, d = 86400, day = 86400, h = 3600, hr = 3600, hour = 3600,
+    m = 60, min = 60, minute = 60, s = 1, sec = 1, second = 1,
 }
 local EXCLUSIONS = { BUT = true, KEEP = true, EXCEPT = true, NOT = true }
 local REMARKS = {
@@ -89,7 +94,7 @@ end
 
 local function misspelt_keyword(word)
     for keyword in pairs(KEYWORDS) do
-        if keyword ~= "IN" and is_near(word, keyword) then
+        if keyword ~= "IN" and keyword ~= "KEEP" and is_near(word, keyword) then
             return keyword
         end
     end
@@ -97,9 +102,10 @@ end
 
 local function check_name(keyword, word, is_first, is_last)
     local name, label = word.text, word.bare:match("^[^:]*")
+    local ignores_case = keyword == "DISCARD" and label:upper() ~= "KEEP"
     if #name > NAME_BYTES_MAX then
         return "a name has more than " .. NAME_BYTES_MAX .. " bytes"
-    elseif KEYWORDS[keyword == "DISCARD" and label:upper() or label] and not is_last then
+    elseif KEYWORDS[ignores_case and label:upper() or label] and not is_last then
         return "the keyword " .. shown(name) .. " must start a line; quote it if it is a name"
     elseif keyword == "DISCARD" and not is_last and misspelt_keyword(label) then
         return "'" .. shown(name) .. "' resembles the keyword " .. misspelt_keyword(label)
@@ -116,6 +122,24 @@ local function check_name(keyword, word, is_first, is_last)
     elseif word.bare:find("[$`*?[{]") or word.bare:find("^~") then
         return "wildcards, variables and ~ are not expanded in '" .. shown(name) .. "'; "
             .. "name a directory, use %j in a directive, or put a literal name in single quotes"
+    end
+end
+
+-- Returns the mistake in the words after the directory of KEEP, if there is one.
+local function check_time(words)
+    local texts, seconds = {}, 0
+    for index = 3, #words do
+        texts[#texts + 1] = words[index].text
+    end
+    local text = table.concat(texts, " ")
+    local rest = text:lower():gsub("(%d+%.?%d*) *(%a+) *", function(number, unit)
+        local factor = UNIT_SECONDS[unit] or #unit > 2 and UNIT_SECONDS[unit:match("^(.*)s$") or ""]
+        seconds = seconds + tonumber(number) * (factor or 0)
+        return factor and ""
+    end)
+    if rest ~= "" or seconds <= 0 or seconds > KEEP_SECONDS_MAX then
+        return "KEEP takes one directory and a time, but '" .. shown(text) .. "' follows; "
+            .. "expected a time with a unit, such as 12h or 14d, and at most 365d"
     end
 end
 
@@ -140,13 +164,16 @@ local function check_directive(text)
     end
     local keyword = words[1].text:upper()
     if not KEYWORDS[keyword] and keyword ~= "POLICY" then
-        local choices = "IN, CACHE_TREE, WRITE_BACK_TREE, SYNC, PURGE, RETAIN, DISCARD or POLICY"
+        local choices = "IN, CACHE_TREE, WRITE_BACK_TREE, KEEP, SYNC, PURGE, RETAIN, DISCARD or POLICY"
         return "unknown keyword '" .. shown(words[1].text) .. "'; use " .. choices
     elseif #words == 1 then
         return words[1].text .. " needs at least one name"
     end
     for index = 2, #words do
         mistake = mistake or check_name(keyword, words[index], index == 2, index == #words)
+    end
+    if keyword == "KEEP" and #words > 2 then
+        return mistake or check_time(words)
     end
     return mistake
 end

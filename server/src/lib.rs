@@ -3,6 +3,7 @@
 
 pub mod config;
 pub mod daemon;
+mod keeps;
 pub mod log_level;
 pub mod log_limit;
 mod log_targets;

@@ -15,7 +15,7 @@ use bb_runtime::{Instant, Rt};
 use bb_transport::{Address, CallFuture, Outgoing};
 
 use super::payers::data_headroom;
-use super::usage::Meter;
+use super::usage::{Charge, Delivered, Meter};
 use crate::client::Client;
 use crate::connection::rpc::{Request, Rpc};
 use crate::connection::session::Session;
@@ -243,17 +243,15 @@ impl File {
         &self,
         out: &mut [u8],
         offset: u64,
-        counted: Option<&Meter>,
+        charge: Charge<'_>,
     ) -> Result<Option<usize>> {
         let inner = &self.client.inner;
-        let gate = match inner.rpc.payers().limited_gate(self.fid()).filter(|_| counted.is_none()) {
+        let gate = match inner.rpc.payers().limited_gate(self.fid()).filter(|_| !charge.is_call()) {
             Some(of_call) => of_call,
-            None => self.gate(counted.unwrap_or(&self.client.meter)).await?,
+            None => self.gate(charge.meter()).await?,
         };
-        let (len, calls) = (
-            out.len().min(index(self.size_hint().saturating_sub(offset))),
-            counted.is_some().into(),
-        );
+        let len = out.len().min(index(self.size_hint().saturating_sub(offset)));
+        let calls = charge.is_call().into();
         let most =
             || piece_bytes(&gate).min(index(gate.headroom(Class::BfsBandwidth).max(16 << 20)));
         if len <= most() {
@@ -261,16 +259,18 @@ impl File {
             return Ok(None);
         }
         inner.throttle.pay(&gate, transfer(0, calls)).await;
+        let part = Charge::Part(charge.meter());
         let mut done = 0;
         while done < out.len() {
             let end = out.len().min(done.saturating_add(most()));
-            done += Box::pin(self.read_at(&mut out[done..end], offset + done as u64, None, None))
+            done += Box::pin(self.read_at(&mut out[done..end], offset + done as u64, part, None))
                 .await?;
             if done < end {
                 break;
             }
         }
-        counted.inspect(|meter| meter.count_read(done));
+        // The parts have counted the bytes.
+        charge.count(Delivered::default());
         Ok(Some(done))
     }
 

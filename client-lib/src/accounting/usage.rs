@@ -10,6 +10,7 @@ use std::rc::{Rc, Weak};
 
 use bb_proto::accounting::{Account, Call, Row, Usage, UsageDelta};
 use bb_proto::activity::Timed;
+use bb_proto::engine::ReadBytes;
 use bb_proto::meta::NamespaceOp;
 use bb_proto::qos::Payer;
 use bb_runtime::{Instant, Rt};
@@ -36,7 +37,7 @@ struct Counters {
     job: Option<BatchJob>,
     rt: Rt,
     session: Weak<Session>,
-    read_bytes: Cell<u64>,
+    reads: ReadTally,
     written_bytes: Cell<u64>,
     calls: [Cell<u64>; Call::ALL.len()],
     latencies: Latencies,
@@ -47,6 +48,63 @@ struct Counters {
 
 fn add(counter: &Cell<u64>, amount: usize) {
     counter.set(counter.get().wrapping_add(amount as u64));
+}
+
+/// The result of a read.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Delivered {
+    pub len: usize,
+    /// The part that came from the backing file system, directly or through a cache of the client.
+    pub backing_bytes: usize,
+}
+
+/// Adds up the bytes of reads by their source.
+#[derive(Default)]
+pub(crate) struct ReadTally {
+    buffer: Cell<u64>,
+    backing: Cell<u64>,
+}
+
+impl ReadTally {
+    #[inline]
+    pub fn add(&self, read: Delivered) {
+        add(&self.buffer, read.len.saturating_sub(read.backing_bytes));
+        add(&self.backing, read.backing_bytes);
+    }
+
+    /// Returns the sums unless both are 0, and resets them.
+    pub fn take(&self) -> Option<ReadBytes> {
+        let bytes = ReadBytes { buffer: self.buffer.take(), backing: self.backing.take() };
+        (bytes != ReadBytes::default()).then_some(bytes)
+    }
+}
+
+/// The meter on which a read counts.
+#[derive(Clone, Copy)]
+pub(crate) enum Charge<'a> {
+    /// The read is a call of the application.
+    Call(&'a Meter),
+    /// The read is a part of a call, so only its bytes count.
+    Part(&'a Meter),
+}
+
+impl<'a> Charge<'a> {
+    pub const fn meter(self) -> &'a Meter {
+        let (Self::Call(meter) | Self::Part(meter)) = self;
+        meter
+    }
+
+    pub const fn is_call(self) -> bool {
+        matches!(self, Self::Call(_))
+    }
+
+    #[inline]
+    pub fn count(self, read: Delivered) {
+        self.meter().0.reads.add(read);
+        if self.is_call() {
+            self.meter().count(Call::Read);
+        }
+    }
 }
 
 impl Meter {
@@ -65,12 +123,6 @@ impl Meter {
         if self.0.first.get().is_none() {
             self.activate();
         }
-    }
-
-    #[inline]
-    pub(crate) fn count_read(&self, bytes: usize) {
-        add(&self.0.read_bytes, bytes);
-        self.count(Call::Read);
     }
 
     #[inline]
@@ -149,16 +201,18 @@ impl Meter {
 
     /// Returns the usage since the last call, and resets the counters.
     fn take(&self) -> Row {
-        let Counters { payer, job, rt, read_bytes, written_bytes, calls, first, last, .. } =
-            &*self.0;
+        let Counters { payer, job, rt, reads, written_bytes, calls, first, last, .. } = &*self.0;
         let now = rt.now();
         let age_ms = |time| u64::try_from(now.since(time).as_millis()).unwrap_or(u64::MAX);
         let first = first.take().unwrap_or(now);
         let (job, step) = job.clone().map(|job| (job.id, job.step)).unwrap_or_default();
+        let read = reads.take().unwrap_or_default();
         Row {
             account: Account { uid: payer.uid, job, step, host: String::new() },
             usage: Usage {
-                read_bytes: read_bytes.take(),
+                read_bytes: read.buffer.wrapping_add(read.backing),
+                hit_bytes: read.buffer,
+                miss_bytes: read.backing,
                 written_bytes: written_bytes.take(),
                 calls: calls.iter().map(Cell::take).collect(),
                 first_age_ms: age_ms(first),
@@ -228,7 +282,7 @@ impl Session {
                 job: admitted.cloned(),
                 rt: self.rt().clone(),
                 session: Rc::downgrade(self),
-                read_bytes: Cell::default(),
+                reads: ReadTally::default(),
                 written_bytes: Cell::default(),
                 calls: Default::default(),
                 latencies: Latencies::default(),

@@ -16,9 +16,7 @@ use crate::client::Client;
 use crate::error::{Error, Result};
 
 pub use bb_cluster::DeviceIncarnation;
-pub use bb_cluster::{
-    AutoPrestage, Change, CommandResult, Drain, Policy, Quota, Settings, voter_target,
-};
+pub use bb_cluster::{Change, CommandResult, Drain, Policy, Quota, Settings, voter_target};
 pub use bb_cluster::{RecoverPartitions, Recovery, RecreatedPartition};
 
 /// How a server starts its refusal of a command that it does not know.
@@ -30,8 +28,8 @@ impl Client {
     ///
     /// # Errors
     /// `EACCES` without those rights, `EINVAL` if the cluster rejects the change, or a timeout.
-    pub async fn change_cluster(&self, change: Change) -> Result<()> {
-        let body = meta::encode(&Propose { command: Command::new(change).encode_command() });
+    pub async fn change_cluster(&self, change: impl Into<Command>) -> Result<()> {
+        let body = meta::encode(&Propose { command: change.into().encode_command() });
         let reply = self.inner.rpc.call_any(Kind::AdminPropose, || body.clone()).await?;
         let result: CommandResult =
             meta::decode(&meta::decode::<ProposeReply>(&reply.body)?.outcome)?;
@@ -40,11 +38,6 @@ impl Client {
         } else {
             Err(Error::errno_of(libc::EINVAL, result.rejection))
         }
-    }
-
-    /// The directories with auto-prestage, as of the client's cluster map.
-    pub fn auto_prestage_directories(&self) -> Vec<Vec<u8>> {
-        self.inner.rpc.map().auto_prestage.clone()
     }
 }
 

@@ -15,6 +15,7 @@ use bb_runtime::sync::{Notify, Permit, Semaphore};
 use bb_runtime::{Buf, BufMut, Instant};
 
 use super::ranges::subtract;
+use crate::accounting::usage::ReadTally;
 use crate::claims::{Holder, PageCache};
 use crate::error::{Error, Result};
 use crate::helpers::Helpers;
@@ -95,6 +96,8 @@ pub(crate) struct InodeOpen {
     pub is_coherent: bool,
     /// The credentials of the open. A reopen in a new session uses them too.
     pub credentials: Rc<Credentials>,
+    /// The bytes that were read through it. Its close reports them.
+    pub reads: ReadTally,
     /// The first error of an asynchronous write to the file since this open was made.
     error: OnceCell<Rc<Error>>,
 }
@@ -279,6 +282,7 @@ impl Inode {
             flags,
             is_coherent,
             credentials: credentials.clone(),
+            reads: ReadTally::default(),
             error: OnceCell::new(),
         });
         if self.error.take().is_some() {

@@ -31,7 +31,7 @@ use self::close_to_open::ContentsVersion;
 use self::consistency::O_CLOSE_TO_OPEN;
 use self::copy::copy;
 use self::inode::{Inode, InodeOpen};
-use crate::accounting::usage::Meter;
+use crate::accounting::usage::{Charge, Delivered, Meter};
 use crate::claims::{Closing, Fill, Hold, Series};
 use crate::client::{Client, Inner};
 use crate::connection::rpc::Request;
@@ -330,7 +330,9 @@ impl File {
     /// # Errors
     /// [`Error`].
     pub async fn pread_for(&self, meter: &Meter, out: &mut [u8], offset: u64) -> Result<usize> {
-        meter.time_transfer(Timed::Read, pin!(self.read_at(out, offset, Some(meter), None))).await
+        meter
+            .time_transfer(Timed::Read, pin!(self.read_at(out, offset, Charge::Call(meter), None)))
+            .await
     }
 
     /// Like [`Self::pread`], but may leave parts of the data in the client's buffers, which saves a
@@ -372,7 +374,7 @@ impl File {
         let len = meter
             .time_transfer(
                 Timed::Read,
-                pin!(self.read_for(fill, out, offset, Some(meter), Some(&mut delivery))),
+                pin!(self.read_for(fill, out, offset, Charge::Call(meter), Some(&mut delivery))),
             )
             .await?;
         Ok((len, delivery.loans().map(std::mem::take).unwrap_or_default()))
@@ -382,10 +384,10 @@ impl File {
         &self,
         out: &mut [u8],
         offset: u64,
-        meter: Option<&Meter>,
+        charge: Charge<'_>,
         delivery: Option<&mut Delivery>,
     ) -> impl Future<Output = Result<usize>> {
-        self.read_for(None, out, offset, meter, delivery)
+        self.read_for(None, out, offset, charge, delivery)
     }
 
     /// A `fill` must not wait for other clients, because their recalls wait for its pages.
@@ -394,22 +396,22 @@ impl File {
         fill: Option<&Fill>,
         out: &mut [u8],
         offset: u64,
-        meter: Option<&Meter>,
+        charge: Charge<'_>,
         mut delivery: Option<&mut Delivery>,
     ) -> Result<usize> {
         self.check_access(Rights::READ)?;
         let wanted = checked(offset, out.len())?;
         if self.inner().rpc.payers().is_active()
-            && let Some(len) = Box::pin(self.admit_read(out, offset, meter)).await?
+            && let Some(len) = Box::pin(self.admit_read(out, offset, charge)).await?
         {
             return Ok(len);
         }
         if let Some(local) = &self.local
             && local.ordinary().is_none()
-            && let Some(len) = Box::pin(local.read(out, offset)).await?
+            && let Some(read) = Box::pin(local.read(out, offset)).await?
         {
-            meter.inspect(|meter| meter.count_read(len));
-            return Ok(len);
+            charge.count(read);
+            return Ok(read.len);
         }
         let file = self.current();
         if fill.is_none() && file.may_miss_writes(&wanted) {
@@ -423,14 +425,15 @@ impl File {
                 Box::pin(file.inner().files.revalidate_size(&file.inode)).await?;
             }
         }
-        let len = loop {
+        let read = loop {
             let epoch = file.inode.epoch.get();
             let end = wanted.end.min(file.inode.size());
             let len = usize::try_from(end.saturating_sub(offset)).unwrap_or(0);
             if len == 0 {
-                break 0;
+                break Delivered::default();
             }
-            file.inner()
+            let backing_bytes = file
+                .inner()
                 .reader
                 .read(file, offset..end, &mut out[..len], delivery.as_deref_mut())
                 .await?;
@@ -442,16 +445,15 @@ impl File {
                 is_within_file || !file.is_strict.get()
             };
             if is_valid {
-                break len;
+                break Delivered { len, backing_bytes };
             }
             if let Some(Delivery::Borrowed(loans)) = &mut delivery {
                 loans.clear();
             }
         };
-        if let Some(meter) = meter {
-            meter.count_read(len);
-        }
-        Ok(len)
+        file.opened.reads.add(read);
+        charge.count(read);
+        Ok(read.len)
     }
 
     /// Writes `data` at `offset`, or at the end of the file with `O_APPEND`, and returns the number
@@ -493,6 +495,7 @@ impl File {
         if self.inner().throttle.has_rules() {
             Box::pin(self.admit(&self.client.meter, 0)).await?;
         }
+        let part = Charge::Part(&self.client.meter);
         let mut done = 0;
         let mut rest = outs;
         while !rest.is_empty() {
@@ -505,7 +508,7 @@ impl File {
             let (now, later) = rest.split_at_mut(count);
             let read = match now {
                 [out] => {
-                    self.read_at(out, offset + done as u64, None, delivery.as_deref_mut()).await?
+                    self.read_at(out, offset + done as u64, part, delivery.as_deref_mut()).await?
                 }
                 several => {
                     let mut bytes = Vec::new();
@@ -513,7 +516,7 @@ impl File {
                         Error::errno_of(libc::ENOMEM, "no memory for a vectored read")
                     })?;
                     bytes.resize(wanted, 0);
-                    let read = self.read_at(&mut bytes, offset + done as u64, None, None).await?;
+                    let read = self.read_at(&mut bytes, offset + done as u64, part, None).await?;
                     self.inner().rpc.helpers().count_copy(read);
                     scatter(&bytes[..read], several);
                     read
@@ -525,7 +528,7 @@ impl File {
             }
             rest = later;
         }
-        self.client.meter.count_read(done);
+        self.client.meter.count(Call::Read);
         Ok(done)
     }
 
@@ -800,6 +803,7 @@ async fn close_writer(
     let mtime_ns = inode.mtime_ns.take();
     let durable_name = !inode.name_is_durable.get();
     let epoch = inode.epoch.get();
+    let reads = opened.reads.take();
     let mut sent_at;
     let sent = loop {
         let capability = opened.capability.get();
@@ -812,6 +816,7 @@ async fn close_writer(
             open_id: opened.open_id.get(),
             mtime_ns,
             ends_holder: if flushed.is_ok() { closing.holder_id() } else { 0 },
+            reads,
         });
         let request = Request::new(Kind::FileClose, body);
         sent_at = inner.rt().now();

@@ -163,6 +163,7 @@ impl OpenFiles {
                 open_id: inode.opens.borrow().first().map_or(0, |open| open.open_id.get()),
                 mtime_ns: inode.mtime_ns.get(),
                 ends_holder: 0,
+                reads: None,
             });
             let request = Request::new(Kind::FileSize, body);
             let sent_at = self.rpc.rt().now();

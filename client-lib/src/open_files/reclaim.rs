@@ -99,6 +99,8 @@ pub(super) fn open_request(
         open_id: opened.open_id.get(),
         mtime_ns: 0,
         ends_holder,
+        // Taken, so that a repeated close does not report them twice.
+        reads: if kind == Kind::FileClose { opened.reads.take() } else { None },
     });
     Request::new(kind, body)
 }

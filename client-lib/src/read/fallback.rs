@@ -18,14 +18,22 @@ use crate::file::File;
 /// How often a waiting read checks whether the cluster map has made its group unreadable.
 const MAP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+/// The group that holds a range of a file.
+pub(super) struct GroupRange<'a> {
+    pub descriptor: &'a PgDescriptor,
+    /// Where the range starts in the group.
+    pub pg_offset: usize,
+    /// Whether this read has fetched the fragment map again, and found the same group.
+    pub is_confirmed: bool,
+}
+
 impl Reader {
-    /// Fetches `range` of a file with `read_group`, or else from the backing file system. The
-    /// range starts at `pg_offset` in the group.
+    /// Fetches `range` of a file with `read_group`, or else from the backing file system.
     pub(super) async fn read_group_or_backing<F>(
         &self,
         file: &File,
         range: &Range<u64>,
-        (descriptor, pg_offset): (&PgDescriptor, usize),
+        GroupRange { descriptor, pg_offset, is_confirmed }: GroupRange<'_>,
         read_group: impl Fn() -> F,
     ) -> Result<Fetched, ReadError>
     where
@@ -54,6 +62,10 @@ impl Reader {
             if may_help && let Some(bytes) = Box::pin(self.read_synced(file, range)).await {
                 return Ok(Fetched::Copied(bytes));
             }
+            // A group without parity has no other member that could report an overwrite.
+            if may_help && !is_confirmed && has_no_parity(descriptor) {
+                return Err(ReadError::Stale);
+            }
             if let Some(error) = error {
                 return Err(error);
             }
@@ -63,7 +75,8 @@ impl Reader {
     }
 
     /// Whether more members are failed, offline or stopped than there is parity. Stopped members
-    /// count only after a wait, in which the read finds out whether they have returned.
+    /// count only after a wait, in which the read finds out whether they have returned. Without
+    /// parity, a member that does not reply counts too, because no other can take its place.
     fn is_unreadable(&self, descriptor: &PgDescriptor, has_waited: bool) -> bool {
         let PgBody::Blocks { members, parity, .. } = &descriptor.body else { return false };
         let map = self.rpc.map();
@@ -71,6 +84,7 @@ impl Reader {
             let device = map.device(member.device);
             device.is_some_and(|d| d.state() != DeviceState::Active || !map.is_active(d.node))
                 || has_waited && self.io.has_stopped(member.device)
+                || *parity == 0 && self.io.is_unresponsive(member.device)
         };
         members.iter().filter(is_missing).count() > usize::from(*parity)
     }
@@ -89,4 +103,8 @@ impl Reader {
         }
         Some(bytes)
     }
+}
+
+const fn has_no_parity(descriptor: &PgDescriptor) -> bool {
+    matches!(descriptor.body, PgBody::Blocks { parity: 0, .. })
 }

@@ -3,7 +3,7 @@
 //! A read is cut into parts. Whole segments that are not cached get a redirected request. All other
 //! parts, and those whose request fails, take the general path.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::ops::Range;
 use std::pin::pin;
 use std::rc::Rc;
@@ -17,7 +17,8 @@ use futures_util::{StreamExt, stream};
 
 use super::cache::SEGMENT_BYTES;
 use super::readahead::{AccessPattern, ReadAhead};
-use super::{Delivery, ExtentSource, FetchError, ReadExtent, Reader, index, segments};
+use super::{Delivery, ExtentSource, FetchError, ReadExtent, Reader, Target, index, segments};
+use crate::accounting::usage::Charge;
 use crate::error::Result;
 use crate::file::File;
 
@@ -63,7 +64,7 @@ impl File {
         meter
             .time_transfer(
                 Timed::Read,
-                pin!(self.read_at(out, offset, Some(meter), delivery.as_mut())),
+                pin!(self.read_at(out, offset, Charge::Call(meter), delivery.as_mut())),
             )
             .await
     }
@@ -152,6 +153,7 @@ impl Reader {
         range: &Range<u64>,
         (mut out, permission): (&mut [u8], &InPlace),
         order: AccessPattern,
+        backing_bytes: &Cell<usize>,
     ) -> std::result::Result<(), FetchError> {
         let mut parts = Vec::new();
         for extent in plans {
@@ -179,8 +181,8 @@ impl Reader {
                 {
                     return Ok(());
                 }
-                Box::pin(self.fetch_all(file, &part.extents, &part.range, (out, None), order, &[]))
-                    .await
+                let target = Target { out, loans: None, backing_bytes };
+                Box::pin(self.fetch_all(file, &part.extents, &part.range, target, order, &[])).await
             };
             if failure.borrow().is_none()
                 && let Err(error) = fetched.await

@@ -16,7 +16,7 @@ pub(crate) mod readahead;
 mod retry;
 pub(crate) mod stranded;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::ops::Range;
@@ -29,6 +29,7 @@ use bb_pgio::{PgIo, PgSlice, ReadError, ReadOptions};
 use bb_proto::{Capability, Code, PgBody, PgDescriptor, PgId};
 use bb_runtime::sync::Permit;
 use cache::{CacheKey, FetchGuard, PgCache, SEGMENT_BYTES};
+use fallback::GroupRange;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use loans::Loans;
@@ -99,6 +100,14 @@ impl Delivery {
     }
 }
 
+/// Where fetched data goes.
+struct Target<'a> {
+    out: &'a mut [u8],
+    loans: Option<&'a mut Loans>,
+    /// Counts the delivered bytes that came from the backing file system.
+    backing_bytes: &'a Cell<usize>,
+}
+
 /// The data fetched for an extent.
 enum Fetched {
     Slices(usize, Vec<PgSlice>),
@@ -153,8 +162,9 @@ impl Reader {
         }
     }
 
-    /// Fills `out` with the bytes of `range`, which must be within the file. A strict read that
-    /// finds the file to be shorter returns without the bytes, and the caller must repeat it.
+    /// Fills `out` with the bytes of `range`, which must be within the file, and returns how many
+    /// of them came from the backing file system. A strict read that finds the file to be shorter
+    /// returns without the bytes, and the caller must repeat it.
     ///
     /// A small random read usually takes one request. Its future stays small, and the general path
     /// is allocated only when needed.
@@ -164,7 +174,7 @@ impl Reader {
         range: Range<u64>,
         out: &'a mut [u8],
         mut delivery: Option<&'a mut Delivery>,
-    ) -> impl Future<Output = Result<()>> + 'a {
+    ) -> impl Future<Output = Result<usize>> + 'a {
         let may_be_in_place = matches!(delivery, Some(Delivery::InPlace(_)));
         let is_deep = may_be_in_place && file.readahead().borrow_mut().is_deep(self, &range);
         let (order, reach) = self.classify_read(file, &range, is_deep);
@@ -183,7 +193,7 @@ impl Reader {
             if let Some((plan, _permit)) = fast
                 && self.read_fast(file, &plan, out).await
             {
-                return Ok(());
+                return Ok(0);
             }
             bb_runtime::boxed(|| self.read_extents(file, range, out, delivery, how)).await
         }
@@ -236,12 +246,14 @@ impl Reader {
         out: &mut [u8],
         mut delivery: Option<&mut Delivery>,
         (order, reach): (AccessPattern, LookupScope),
-    ) -> Result<()> {
+    ) -> Result<usize> {
         let inode = &file.inode;
         // Apply the overlay before fetching the map. Data that leaves the overlay afterwards is in
         // that map.
         let mut holes = inode.overlay(&range, out, self.rpc.helpers());
         let mut retries = Retries::default();
+        // It restarts from 0 whenever the whole read is repeated.
+        let backing_bytes = &Cell::new(0);
         // The last extent of the whole read, while only its stale parts are repeated.
         let mut last = None;
         for round in 0.. {
@@ -254,6 +266,7 @@ impl Reader {
             if last.is_some() && !plans.iter().all(ReadExtent::is_buffered) {
                 // A truncate may have removed the parts that were read already.
                 last = None;
+                backing_bytes.set(0);
                 holes = inode.overlay(&range, out, self.rpc.helpers());
                 continue;
             }
@@ -264,7 +277,7 @@ impl Reader {
                 // Ask before the fetch, which would overwrite `out` beyond a new end of the file.
                 Box::pin(self.files.query_size(inode)).await?;
                 if inode.size() < range.end {
-                    return Ok(());
+                    return Ok(0);
                 }
                 if inode.epoch.get() != epoch {
                     // The map may date from between a truncate and the write that followed it.
@@ -279,11 +292,20 @@ impl Reader {
             }
             let fetched = match delivery.as_deref_mut() {
                 Some(Delivery::InPlace(permission)) if round == 0 => {
-                    Box::pin(self.fetch_in_place(file, &plans, &range, (out, permission), order))
-                        .await
+                    let memory = (&mut *out, &*permission);
+                    Box::pin(self.fetch_in_place(
+                        file,
+                        &plans,
+                        &range,
+                        memory,
+                        order,
+                        backing_bytes,
+                    ))
+                    .await
                 }
                 delivery => {
-                    let target = (&mut *out, delivery.and_then(Delivery::loans));
+                    let loans = delivery.and_then(Delivery::loans);
+                    let target = Target { out: &mut *out, loans, backing_bytes };
                     self.fetch_all(file, &plans, &range, target, order, &retries.confirmed).await
                 }
             };
@@ -293,7 +315,8 @@ impl Reader {
             last = last.or(plans.pop());
             match fetched {
                 Ok(()) if out.last() == Some(&0) && self.may_be_cut_off(file, last.as_ref()) => {
-                    return Box::pin(self.files.query_size(inode)).await.map(drop);
+                    Box::pin(self.files.query_size(inode)).await?;
+                    break;
                 }
                 Ok(()) => break,
                 Err(FetchError::Stale { extents, has_the_rest }) => {
@@ -302,7 +325,10 @@ impl Reader {
                         true => {
                             retry::overlay(inode, &extents, range.start, out, self.rpc.helpers())
                         }
-                        false => inode.overlay(&range, out, self.rpc.helpers()),
+                        false => {
+                            backing_bytes.set(0);
+                            inode.overlay(&range, out, self.rpc.helpers())
+                        }
                     };
                     last = last.filter(|_| has_the_rest);
                     retries.note_stale(extents);
@@ -314,12 +340,13 @@ impl Reader {
                         return Err(error);
                     }
                     last = None;
+                    backing_bytes.set(0);
                     holes = inode.overlay(&range, out, self.rpc.helpers());
                 }
                 Err(FetchError::Error(error)) => return Err(error),
             }
         }
-        Ok(())
+        Ok(backing_bytes.get())
     }
 
     /// True if a read's `last` extent is a gap in a map that is newer than the known size. The map
@@ -396,7 +423,7 @@ impl Reader {
         file: &File,
         plans: &[ReadExtent],
         range: &Range<u64>,
-        (out, mut loans): (&mut [u8], Option<&mut Loans>),
+        Target { out, mut loans, backing_bytes }: Target<'_>,
         order: AccessPattern,
         confirmed: &[PgDescriptor],
     ) -> std::result::Result<(), FetchError> {
@@ -414,10 +441,14 @@ impl Reader {
             let to = &mut out[at..at + len];
             match got {
                 Fetched::Zeros => to.fill(0),
-                Fetched::Copied(bytes) => helpers.copy(to, &bytes),
+                Fetched::Copied(bytes) => {
+                    backing_bytes.update(|sum| sum + len);
+                    helpers.copy(to, &bytes);
+                }
                 Fetched::Gaps(bytes) => {
                     let mut loans = loans.filter(|_| !self.rpc.pool().is_waited_for());
                     for gap in gaps_within(plans, &plan.range) {
+                        backing_bytes.update(|sum| sum + gap.len());
                         match &mut loans {
                             Some(loans) => loans.lend(out, at + gap.start, bytes.slice(gap)),
                             None => helpers.copy(&mut out[at..][gap.clone()], &bytes[gap]),
@@ -555,7 +586,8 @@ impl Reader {
             }
             ExtentSource::Group { descriptor, pg_offset } => {
                 let trusted = confirmed.iter().find(|c| c.pg == descriptor.pg);
-                let options = ReadOptions { stale_is_missing: trusted.is_some() };
+                let options =
+                    ReadOptions { stale_is_missing: trusted.is_some(), is_optional: false };
                 let capability = self.capability_of(&file.inode, &file.opened.capability.get());
                 let capability = descriptor.capability(&capability);
                 let descriptor = trusted.unwrap_or(&descriptor.descriptor);
@@ -563,11 +595,11 @@ impl Reader {
                 let order = if small { AccessPattern::Sequential } else { order };
                 let read =
                     || self.read_group(&capability, descriptor, *pg_offset, len, options, order);
-                self.read_group_or_backing(file, &plan.range, (descriptor, *pg_offset), read)
-                    .await
-                    .map_err(|error| {
-                        FetchError::of(error, &plan.range, descriptor, capability.session)
-                    })
+                let is_confirmed = trusted.is_some();
+                let group = GroupRange { descriptor, pg_offset: *pg_offset, is_confirmed };
+                self.read_group_or_backing(file, &plan.range, group, read).await.map_err(|error| {
+                    FetchError::of(error, &plan.range, descriptor, capability.session)
+                })
             }
         }
     }

@@ -14,9 +14,7 @@ use bb_erasure::crc32c;
 use bb_pgio::PgSlice;
 use bb_proto::meta::{self, ReadThrough, ReadThroughReply};
 use bb_proto::qos::Class;
-use bb_proto::{
-    Capability, Fid, Kind, PAYLOAD_BYTES_MAX, PartitionId, RegionIndex, Rights, partition_of,
-};
+use bb_proto::{Capability, Fid, Kind, PAYLOAD_BYTES_MAX, PartitionId, RegionIndex, partition_of};
 use bb_runtime::{Buf, Instant};
 use bb_transport::CallReply;
 use futures_util::{StreamExt, stream};
@@ -214,12 +212,10 @@ impl BackingReader {
         primary: PartitionId,
     ) -> Option<PartitionId> {
         let part = (read.offset & ((1 << inode.region_log2) - 1)) >> PART_LOG2;
-        let capability = Capability::from(&read.capability);
-        // A small read would mostly wait for the permit, and auto-prestage is the primary's task.
+        // A small read would mostly wait for the permit.
         if part == 0
             || u64::from(read.len) < SEGMENT
             || read.only_if_synced
-            || capability.rights.allows(Rights::PROMOTE)
             || self.primary_only.contains(inode.fid, self.rpc.rt().cached_now())
         {
             return None;

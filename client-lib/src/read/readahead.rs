@@ -583,7 +583,7 @@ impl Reader {
                     return;
                 }
                 // Ignore errors: the reader gets them when it reads the range.
-                let options = ReadOptions::default();
+                let options = ReadOptions::OPTIONAL;
                 let capability = descriptor.capability(capability);
                 let _ = self.fetch_cached(&capability, &descriptor, key, options).await;
             })

@@ -175,7 +175,7 @@ impl StrandedReader {
         } else {
             None
         };
-        let options = ReadOptions { stale_is_missing: confirmed.is_some() };
+        let options = ReadOptions { stale_is_missing: confirmed.is_some(), is_optional: false };
         let descriptor = confirmed.as_ref().unwrap_or(&group.descriptor);
         let share = ((end - start + 2 * SEGMENT_BYTES) as u64).min(inner.buffers.read_bytes_max());
         let _permit = inner.buffers.read_budget().acquire(share).await;

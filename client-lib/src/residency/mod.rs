@@ -1,6 +1,7 @@
 //! Residency operations (sync, prestage, purge, pin): start, query, wait and cancel.
 
 pub(crate) mod buffered;
+mod keeps;
 pub mod lost;
 pub(crate) mod operations;
 pub(crate) mod publish;

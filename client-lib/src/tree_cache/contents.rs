@@ -12,6 +12,7 @@ use super::local_open::LocalOpen;
 use super::query::Resolver;
 use super::routes::is_about;
 use super::store::{Cached, Key, Topic};
+use crate::accounting::usage::Delivered;
 use crate::error::{Error, Result};
 use crate::read::index;
 
@@ -27,7 +28,7 @@ enum Miss {
 
 impl LocalOpen {
     /// Returns `None` if the open has been registered, and the ordinary one must serve the read.
-    pub async fn read(self: &Rc<Self>, out: &mut [u8], offset: u64) -> Result<Option<usize>> {
+    pub async fn read(self: &Rc<Self>, out: &mut [u8], offset: u64) -> Result<Option<Delivered>> {
         let _loading = self.loading.acquire(1).await;
         loop {
             if self.successor().await?.is_some() {
@@ -39,17 +40,18 @@ impl LocalOpen {
             let start = index(offset);
             let len = size.saturating_sub(start).min(out.len());
             if len == 0 {
-                return Ok(Some(0));
+                return Ok(Some(Delivered::default()));
             }
             if pinned.has_contents() {
                 crate::file::copy::copy(&mut out[..len], &pinned.data[start..start + len]);
-                return Ok(Some(len));
+                let backing_bytes = if pinned.answer.is_read_through { len } else { 0 };
+                return Ok(Some(Delivered { len, backing_bytes }));
             }
             // The kernel keeps the data, so the cache needs no copy.
             let mut has_tried = false;
             if len == size && self.cache.lock().serves_kernel {
                 match self.read_places(&pinned.answer, &mut out[..len]).await {
-                    Ok(()) => return Ok(Some(len)),
+                    Ok(()) => return Ok(Some(Delivered { len, backing_bytes: 0 })),
                     Err(Miss::Elsewhere) => has_tried = true,
                     Err(Miss::TimedOut) => return self.on_server().await.map(|_| None),
                 }
@@ -135,7 +137,7 @@ impl LocalOpen {
                     return None;
                 }
                 let at = fragment.pg_offset as usize;
-                let options = ReadOptions::default();
+                let options = ReadOptions::OPTIONAL;
                 inner.io.read(&capability, group, at, part, options).await.ok()?;
                 end += part.len();
             }

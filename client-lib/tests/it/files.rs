@@ -1,12 +1,14 @@
 //! File I/O through the client against the fake cluster, with and without faults.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
 use crate::fake::{Fake, Fate, RDWR_CREATE, quick, run};
 use bb_client::{Client, ClientOptions, File};
 use bb_cluster::DeviceState;
+use bb_proto::engine::ReadBytes;
+use bb_proto::meta::{FileSize, decode};
 use bb_proto::{Code, Failure, Kind};
 use bb_runtime::Rt;
 
@@ -90,6 +92,33 @@ fn read_only_close_waits_only_when_many_are_in_flight() {
         assert_eq!(waited.iter().filter(|waited| **waited).count(), 1, "{waited:?}");
         rt.sleep(2 * slow).await;
         assert_eq!(fake.state.borrow().files[&b"/f"[..]].opens, 0);
+    });
+}
+
+#[test]
+fn close_reports_the_bytes_that_its_open_has_read() {
+    run(1, |rt, fake| async move {
+        let client = fake.client(quick()).await;
+        let file = open(&client, "/f").await;
+        file.pwrite(&pattern(1, 100_000), 0).await.expect("writes");
+        file.close().await.expect("closes");
+        let reported = Rc::new(RefCell::new(Vec::new()));
+        let closes = reported.clone();
+        fake.on_request(move |request| {
+            if request.kind == Kind::FileClose {
+                closes.borrow_mut().push(decode::<FileSize>(&request.body).expect("valid").reads);
+            }
+            Fate::Served
+        });
+        let read = || client.open(b"/f", libc::O_RDONLY, 0);
+        let unused = read().await.expect("opens");
+        let used = read().await.expect("opens");
+        read_all(&used).await;
+        for file in [unused, used] {
+            file.close().await.expect("closes");
+            rt.sleep(Duration::from_millis(10)).await;
+        }
+        assert_eq!(*reported.borrow(), [None, Some(ReadBytes { buffer: 100_000, backing: 0 })]);
     });
 }
 

@@ -2,6 +2,11 @@
 
 use bb_proto::activity::{Counter, Counters, Timed};
 
+/// The share of `hits` in the sum of both, unless that is 0.
+pub fn hit_percent(hits: f64, misses: f64) -> Option<f64> {
+    (hits + misses > 0.0).then(|| hits * 100.0 / (hits + misses))
+}
+
 /// The growth of each [`Counter`] per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Rates(pub [f64; Counter::NAMES.len()]);
@@ -27,8 +32,13 @@ impl Rates {
         self.ratio(took, calls)
     }
 
-    /// The share of reads that clients served from their memory. `None` if no read was timed.
+    /// The share of the bytes read that came from the buffer. `None` if nothing was read.
     pub fn hit_percent(&self) -> Option<f64> {
+        hit_percent(self.get(Counter::HitBytes), self.get(Counter::MissBytes))
+    }
+
+    /// The share of reads that clients served from their memory. `None` if no read was timed.
+    pub fn local_percent(&self) -> Option<f64> {
         self.ratio(Counter::CacheHits, Counter::TimedReads).map(|share| share * 100.0)
     }
 

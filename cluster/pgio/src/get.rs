@@ -148,6 +148,11 @@ impl PgIo {
         self.devices.has_stopped(device)
     }
 
+    /// Whether the device has failed to reply recently, and has not replied since.
+    pub fn is_unresponsive(&self, device: DeviceId) -> bool {
+        self.devices.is_unresponsive(&self.view.map(), device, self.rt.cached_now())
+    }
+
     /// Records a read reply for a request sent at `sent_at`.
     pub(crate) fn record_read_reply(&self, device: DeviceId, report: LoadReport, sent_at: Instant) {
         let now = self.rt.cached_now();

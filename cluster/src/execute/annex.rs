@@ -8,7 +8,8 @@ use crate::annex::{Annex, AnnexChange, DirectoryLeases, Impairments, Outage};
 use crate::command::{
     ANNEX_VERSION, Change, CommandResult, DIRECTORY_LEASES_VERSION, DOMAINS_VERSION,
     FORMAT_11_VERSION, FORMAT_12_VERSION, FORMAT_13_VERSION, FORMAT_16_VERSION, FORMAT_19_VERSION,
-    FORMAT_20_VERSION, FORMAT_21_VERSION, SYNC_AGE_VERSION, TREES_VERSION, WRITE_BACK_VERSION,
+    FORMAT_20_VERSION, FORMAT_21_VERSION, FORMAT_23_VERSION, SYNC_AGE_VERSION, TREES_VERSION,
+    WRITE_BACK_VERSION,
 };
 use crate::event::{Event, EventKind};
 use crate::former_replicas::{FormerReplica, FormerReplicas};
@@ -57,8 +58,13 @@ fn enable_format_21(annex: &mut Annex) {
     annex.has_format_21 = true;
 }
 
+fn enable_format_23(annex: &mut Annex) {
+    enable_format_21(annex);
+    annex.read_cache.get_or_insert(true);
+}
+
 impl ClusterState {
-    /// Gives a new cluster its `sync-age` and the newest format.
+    /// Gives a new cluster its `sync-age` and format 21.
     #[must_use]
     pub fn with_sync_age(mut self, seconds: i64) -> Self {
         self.map.command_version = FORMAT_21_VERSION;
@@ -75,6 +81,15 @@ impl ClusterState {
         self.annex.epoch = self.map.epoch;
         enable_format_21(&mut self.annex);
         self.annex.directory_leases = Some(DirectoryLeases { is_on: true, known_from: 0 });
+        self
+    }
+
+    /// Gives a new cluster the newest format, with the read cache on.
+    #[must_use]
+    pub fn with_format_23(mut self) -> Self {
+        self.map.command_version = FORMAT_23_VERSION;
+        self.annex.epoch = self.map.epoch;
+        enable_format_23(&mut self.annex);
         self
     }
 
@@ -105,6 +120,11 @@ impl ClusterState {
             AnnexChange::EnableFormat19(()) => enable_format_19(&mut next),
             AnnexChange::EnableFormat20(()) => enable_format_20(&mut next),
             AnnexChange::EnableFormat21(()) => enable_format_21(&mut next),
+            AnnexChange::EnableFormat23(()) => enable_format_23(&mut next),
+            AnnexChange::ReadCache(is_on) => {
+                enable_format_23(&mut next);
+                next.read_cache = Some(*is_on);
+            }
             AnnexChange::Outdate(command) => {
                 next.former_record.iter_mut().for_each(|record| record.outdate(&self.map, command));
             }
@@ -149,6 +169,11 @@ impl ClusterState {
                 let change = command.change.as_ref().ok_or("command contains no change")?;
                 next.change_trees(change, self.map.epoch + 1)?;
             }
+            AnnexChange::Keep(command) => {
+                let change = command.change.as_ref().ok_or("command contains no change")?;
+                next.change_keeps(change, self.map.epoch + 1)?;
+                enable_format_23(&mut next);
+            }
             AnnexChange::Settings(new) => {
                 next.settings.merge(&new.encode_to_vec()[..]).map_err(|error| error.to_string())?;
             }
@@ -157,29 +182,7 @@ impl ClusterState {
             return Ok(Effect::Unchanged);
         }
         // The proposer has asked all nodes.
-        if next.directory_leases.is_some() {
-            self.map.command_version = self.map.command_version.max(DIRECTORY_LEASES_VERSION);
-        } else if next.has_format_21 {
-            self.map.command_version = self.map.command_version.max(FORMAT_21_VERSION);
-        } else if next.former_record.is_some() {
-            self.map.command_version = self.map.command_version.max(FORMAT_20_VERSION);
-        } else if next.has_format_19 {
-            self.map.command_version = self.map.command_version.max(FORMAT_19_VERSION);
-        } else if next.domain_record.is_some() {
-            self.map.command_version = self.map.command_version.max(DOMAINS_VERSION);
-        } else if next.has_format_16 {
-            self.map.command_version = self.map.command_version.max(FORMAT_16_VERSION);
-        } else if next.sync_age_seconds.is_some() {
-            self.map.command_version = self.map.command_version.max(SYNC_AGE_VERSION);
-        } else if next.has_format_14 {
-            self.map.command_version = self.map.command_version.max(WRITE_BACK_VERSION);
-        } else if next.has_format_13 {
-            self.map.command_version = self.map.command_version.max(FORMAT_13_VERSION);
-        } else if next.has_format_12 {
-            self.map.command_version = self.map.command_version.max(FORMAT_12_VERSION);
-        } else if next.has_format_10 {
-            self.map.command_version = self.map.command_version.max(TREES_VERSION);
-        }
+        self.map.command_version = self.map.command_version.max(command_version_of(&next));
         self.annex = Annex { epoch: self.map.epoch + 1, ..next };
         Ok(Effect::Changed)
     }
@@ -220,6 +223,25 @@ impl ClusterState {
             self.annex = Annex { epoch: map.epoch, ..next };
         }
     }
+}
+
+/// The newest version among the commands that have left their mark in `annex`.
+fn command_version_of(annex: &Annex) -> u32 {
+    let marks = [
+        (annex.has_format_23(), FORMAT_23_VERSION),
+        (annex.directory_leases.is_some(), DIRECTORY_LEASES_VERSION),
+        (annex.has_format_21, FORMAT_21_VERSION),
+        (annex.former_record.is_some(), FORMAT_20_VERSION),
+        (annex.has_format_19, FORMAT_19_VERSION),
+        (annex.domain_record.is_some(), DOMAINS_VERSION),
+        (annex.has_format_16, FORMAT_16_VERSION),
+        (annex.sync_age_seconds.is_some(), SYNC_AGE_VERSION),
+        (annex.has_format_14, WRITE_BACK_VERSION),
+        (annex.has_format_13, FORMAT_13_VERSION),
+        (annex.has_format_12, FORMAT_12_VERSION),
+        (annex.has_format_10, TREES_VERSION),
+    ];
+    marks.into_iter().find_map(|(is_present, version)| is_present.then_some(version)).unwrap_or(0)
 }
 
 fn is_member(map: &ClusterMap, node: u32) -> bool {

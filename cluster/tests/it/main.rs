@@ -9,6 +9,7 @@ mod events;
 mod failure_detector;
 mod former_replicas;
 mod impairment;
+mod keeps;
 mod placement;
 mod planner;
 mod quotas;

@@ -93,6 +93,13 @@ pub struct Usage {
     /// Age of the last call, in milliseconds.
     #[prost(uint64, tag = "5")]
     pub last_age_ms: u64,
+    /// The part of `read_bytes` that did not come from the backing file system. Release 0.5 neither
+    /// reports nor keeps this and `miss_bytes`, so their sum can be less than `read_bytes`.
+    #[prost(uint64, tag = "6")]
+    pub hit_bytes: u64,
+    /// The part of `read_bytes` that came from the backing file system.
+    #[prost(uint64, tag = "7")]
+    pub miss_bytes: u64,
 }
 
 impl Usage {
@@ -111,6 +118,8 @@ impl Usage {
     /// does not know. The sums saturate, because clients supply the terms.
     pub fn add(&mut self, other: &Self) {
         self.read_bytes = self.read_bytes.saturating_add(other.read_bytes);
+        self.hit_bytes = self.hit_bytes.saturating_add(other.hit_bytes);
+        self.miss_bytes = self.miss_bytes.saturating_add(other.miss_bytes);
         self.written_bytes = self.written_bytes.saturating_add(other.written_bytes);
         self.first_age_ms = self.first_age_ms.max(other.first_age_ms);
         let is_first = self.calls.is_empty();

@@ -71,6 +71,10 @@ counters! {
     BfsReadBytes "bfs_read_bytes",
     /// File data written to the backing file system.
     BfsWrittenBytes "bfs_written_bytes",
+    /// The bytes that applications read from the buffer.
+    HitBytes "hit_bytes",
+    /// The bytes that applications read from the backing file system.
+    MissBytes "miss_bytes",
 }
 
 /// A class of calls that has a latency of its own.
@@ -116,6 +120,8 @@ impl Counters {
         let counted = [
             (Counter::Reads, usage.count(Call::Read)),
             (Counter::ReadBytes, usage.read_bytes),
+            (Counter::HitBytes, usage.hit_bytes),
+            (Counter::MissBytes, usage.miss_bytes),
             (Counter::Writes, usage.count(Call::Write)),
             (Counter::WrittenBytes, usage.written_bytes),
             (Counter::MetadataCalls, usage.metadata_calls()),

@@ -21,7 +21,7 @@ impl Rights {
     pub const DEFERRED_WRITE: Self = Self(4);
     /// Pinning and unpinning a file that is open only for reading.
     pub const PIN: Self = Self(8);
-    /// A read from the backing file system also prestages the region (auto-prestage).
+    /// The first read from the backing file system may already fill the cache, as in a cached tree.
     pub const PROMOTE: Self = Self(16);
     /// The open claims the bytes that it uses. See invariant 27 (claims).
     pub const CLAIM: Self = Self(32);

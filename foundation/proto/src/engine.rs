@@ -28,6 +28,27 @@ pub struct EngineStatus {
     /// Bytes that the queued and running prestages have yet to load.
     #[prost(uint64, tag = "7")]
     pub prestage_bytes: u64,
+    /// Bytes that the cache has loaded because they were read again.
+    #[prost(uint64, tag = "8")]
+    pub filled_bytes: u64,
+    /// Clean bytes that are in use, and are therefore purged last.
+    #[prost(uint64, tag = "9")]
+    pub in_use_bytes: u64,
+    /// How long the data of the latest automatic purges had been unused, in seconds. It is absent
+    /// after an hour without such a purge.
+    #[prost(uint64, optional, tag = "10")]
+    pub purged_age_seconds: Option<u64>,
+}
+
+/// The bytes that reads have fetched, by their source.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct ReadBytes {
+    /// From the buffer.
+    #[prost(uint64, tag = "1")]
+    pub buffer: u64,
+    /// From the backing file system.
+    #[prost(uint64, tag = "2")]
+    pub backing: u64,
 }
 
 /// A file whose automatic sync failed. The engine retries it at growing intervals.
@@ -79,6 +100,13 @@ pub struct Usage {
     /// Automatic syncs and purges in flight.
     #[prost(uint64, tag = "11")]
     pub in_flight: u64,
+    /// The part of `purgeable` that is in use.
+    #[prost(message, required, tag = "12")]
+    pub in_use: Volume,
+    /// The data that will make room although it is not `purgeable`: the part of `unsynced` that no
+    /// pin or failure keeps from being synced, and the data whose purge is in flight.
+    #[prost(message, required, tag = "13")]
+    pub releasable: Volume,
 }
 
 /// An amount of file data. Its bytes take device space, and its fragments take metadata.
@@ -113,7 +141,7 @@ impl Volume {
 }
 
 /// The primary of a region asks the primary of its file to sync, purge or prestage that region.
-#[derive(Clone, Copy, PartialEq, Eq, Message)]
+#[derive(Clone, PartialEq, Eq, Message)]
 pub struct AutoOperation {
     /// The file.
     #[prost(message, required, tag = "1")]
@@ -133,12 +161,18 @@ pub struct AutoOperation {
     /// For a prestage: the reader who has caused it.
     #[prost(message, optional, tag = "6")]
     pub payer: Option<crate::qos::Payer>,
+    /// For a prestage that fills the cache: the file, whose record may have been evicted.
+    #[prost(message, optional, tag = "7")]
+    pub bfs_handle: Option<crate::meta::BfsHandle>,
+    /// For a prestage after a loss: it applies only to a pinned or kept file.
+    #[prost(bool, tag = "8")]
+    pub only_if_pinned: bool,
 }
 
 /// The reply to [`AutoOperation`].
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct AutoReply {
-    /// The file is pinned, so the operation did not run.
+    /// The file is pinned, or kept from a purge, so the operation did not run.
     #[prost(bool, tag = "1")]
     pub pinned: bool,
     /// Bytes that the operation processed. A sync may cover other regions too.

@@ -471,6 +471,12 @@ kinds! {
     SessionClient = 206: 22, Partition, Primary, Server, Sessions, None;
     /// Makes the cached trees follow a directory that was renamed or removed. Target: none.
     TreeMoved = 207: 22, Node, None, Server, Node, None;
+    /// Starts, lists or ends the keeps of directories. Target: none.
+    Keep = 208: 22, Node, None, Any, Node, None;
+    /// Marks a file as kept, and loads it. Target: partition of (file, region 0).
+    KeepFile = 209: 22, Partition, Examined, Server, Residency, None;
+    /// Asks for a node's figures of the keeps, and may announce a complete walk. Target: none.
+    KeepSurvey = 210: 22, AllShards, None, Server, Node, None;
 }
 
 #[cfg(test)]

@@ -20,6 +20,7 @@ mod error;
 pub mod fencing;
 mod frame;
 mod ids;
+pub mod keep;
 pub mod kind;
 pub mod lease;
 pub mod local_health;

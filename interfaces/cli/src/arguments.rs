@@ -72,6 +72,15 @@ pub enum Command {
         #[command(subcommand)]
         command: Option<crate::admin::qos::UserQos>,
     },
+    /// Load a directory, and keep it in the buffer for a time.
+    ///
+    /// No purge drops its data meanwhile, and the servers also load new and changed files. You can
+    /// keep any directory that you may list. If it does not fit, the command fails before it loads
+    /// anything. A repeat renews the keep. Without arguments, it lists the kept directories.
+    ///
+    /// A directory that you own also becomes a cached tree; see `bbctl tree`.
+    #[command(after_help = example("keep /datasets/coco --for 14d"))]
+    Keep(crate::keep::KeepArgs),
     /// The residency operations.
     #[command(flatten)]
     Residency(crate::residency::Command),

@@ -3,7 +3,7 @@
 use clap::Subcommand;
 
 const GROUPS: [(&str, &[&str]); 5] = [
-    ("Stage data", &["prestage", "sync", "purge", "pin", "unpin", "frag-stat", "ops"]),
+    ("Stage data", &["keep", "prestage", "sync", "purge", "pin", "unpin", "frag-stat", "ops"]),
     ("Work with files", &["ls", "stat", "cat", "cp", "mv", "rm", "mkdir", "tree", "data"]),
     ("Run programs", &["run", "adhoc", "trace"]),
     ("Copy between tiers", &["transfer", "tiers", "dataset", "mover"]),

@@ -6,9 +6,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use bb_client::{BatchJob, Observer};
+use bb_health::rates::hit_percent;
 use bb_health::table::{Table, left, right};
 use bb_hosted::json::job::{
-    Bytes, JobResult, JobStatistics, OperationCount, Operations, StepStatistics,
+    Bytes, JobResult, JobStatistics, OperationCount, Operations, Sources, StepStatistics,
 };
 use bb_proto::accounting::{AccountingQuery, Call, MERGED_STEPS, Row, Usage, sum_rows};
 use bb_proto::qos::Throttled;
@@ -25,15 +26,16 @@ use crate::output::{bytes, line};
 use crate::usage::{ClusterUsage, REPORT_DELAY, TIMEOUT};
 use crate::{FAILED, report};
 
-const STEPS: Table<8> = Table([
+const STEPS: Table<9> = Table([
     left("step", 6),
     right("uid", 7),
-    right("runtime", 8),
+    right("runtime", 7),
     right("read", 11),
+    right("hit%", 4),
     right("written", 11),
-    right("reads", 10),
-    right("writes", 10),
-    right("metadata", 10),
+    right("reads", 9),
+    right("writes", 9),
+    right("metadata", 8),
 ]);
 const CALLS: Table<2> = Table([left("operation", 9), right("count", 13)]);
 
@@ -194,6 +196,10 @@ const fn transferred(usage: &Usage) -> Bytes {
     Bytes { read: usage.read_bytes, written: usage.written_bytes }
 }
 
+const fn sources(usage: &Usage) -> Sources {
+    Sources { buffer: usage.hit_bytes, backing: usage.miss_bytes }
+}
+
 fn object(
     what: &Stats,
     total: &Usage,
@@ -207,6 +213,7 @@ fn object(
         runtime: runtime(&row.usage),
         number_of_operations: operations(&row.usage),
         bytes: transferred(&row.usage),
+        read_from: sources(&row.usage),
     };
     let job_statistics = JobStatistics {
         job_id: what.job.clone(),
@@ -214,6 +221,7 @@ fn object(
         runtime: runtime(total),
         number_of_operations: operations(total),
         bytes: transferred(total),
+        read_from: sources(total),
         steps: rows.iter().map(step).collect(),
         throttled: waits.iter().map(wait_object).collect(),
         partial: !warnings.is_empty(),
@@ -227,7 +235,19 @@ fn text(what: &Stats, total: &Usage, rows: &[Row], waits: &[Throttled]) -> Strin
         let (read, written) = (bytes(usage.read_bytes), bytes(usage.written_bytes));
         let (reads, writes) = (usage.count(Call::Read), usage.count(Call::Write));
         let metadata = usage.metadata_calls();
-        STEPS.row([&step, &uid, &runtime(usage), &read, &written, &reads, &writes, &metadata])
+        let hits = hit_percent(usage.hit_bytes as f64, usage.miss_bytes as f64);
+        let hits = hits.map_or_else(|| "-".to_owned(), |percent| format!("{percent:.0}"));
+        STEPS.row([
+            &step,
+            &uid,
+            &runtime(usage),
+            &read,
+            &hits,
+            &written,
+            &reads,
+            &writes,
+            &metadata,
+        ])
     };
     let mut lines = vec![subject(what), String::new(), STEPS.heading()];
     for Row { account, usage } in rows {
@@ -235,6 +255,14 @@ fn text(what: &Stats, total: &Usage, rows: &[Row], waits: &[Throttled]) -> Strin
     }
     if rows.len() > 1 {
         lines.push(row("all", "", total));
+    }
+    if total.hit_bytes > 0 || total.miss_bytes > 0 {
+        lines.push(String::new());
+        lines.push(format!(
+            "read {} from the buffer and {} from the backing file system",
+            bytes(total.hit_bytes),
+            bytes(total.miss_bytes)
+        ));
     }
     lines.extend(waits.first().map(|_| String::new()));
     for wait in waits {

@@ -17,6 +17,7 @@ mod error;
 mod help;
 mod interrupt;
 mod job;
+mod keep;
 mod list;
 mod namespace;
 mod operations;

@@ -22,7 +22,9 @@ pub enum Command {
     /// Write dirty data to the backing file system
     #[command(after_help = example("sync -r /run17/output"))]
     Sync(TransferArgs),
-    /// Load data from the backing file system into the buffer
+    /// Load data from the backing file system into the buffer.
+    ///
+    /// Data that is already there is not read again. The command fails if the data does not fit.
     #[command(after_help = example("prestage -r /run17/input"))]
     Prestage(Prestage),
     /// Evict clean data from the buffer; it remains on the backing file system.
@@ -74,8 +76,8 @@ pub struct Prestage {
     /// The arguments shared with `sync`.
     #[command(flatten)]
     pub transfer: TransferArgs,
-    /// Keep the clean data that is already buffered, instead of reading it afresh
-    #[arg(short = 'K', long)]
+    /// Has no effect: a prestage never reads current data again
+    #[arg(short = 'K', long, hide = true)]
     pub keep: bool,
 }
 
@@ -129,9 +131,9 @@ pub async fn run(session: &Session, command: &Command) -> u64 {
             Winner::Buffer => residency::Winner::Buffer,
             Winner::Backing => residency::Winner::Backing,
         }),
-        keep: matches!(command, Command::Prestage(Prestage { keep: true, .. })),
         no_wait: arguments.no_wait,
         examines_dirty: residency == Residency::Purge,
+        counts_kept: matches!(command, Command::Purge(_)),
         recursive: arguments.recursive,
         shows_progress: !arguments.verbose,
         watcher: arguments.verbose.then_some(&print_file),
@@ -164,6 +166,13 @@ pub async fn run(session: &Session, command: &Command) -> u64 {
     });
     if task.examines_dirty {
         report_dirty(&done, &mut summary);
+    }
+    if task.counts_kept {
+        summary["kept_files"] = json!(done.kept_files);
+        if done.kept_files > 0 {
+            let files = counted(done.kept_files, "kept file");
+            report::warning(format_args!("left {files} in the buffer; see `bbctl keep`"));
+        }
     }
     if residency == Residency::Sync {
         summary["names"] = json!(done.synced.published.names);

@@ -99,6 +99,7 @@ fn print(what: &FragStatArgs, path: &[u8], state: &FileState, bytes: &ByteCounts
         line["size"] = json!(state.size);
         line["slices"] = json!(slices(state));
         line["pinned"] = json!(state.pinned);
+        line["kept"] = json!(state.kept);
         line["conflict"] = json!(state.conflict);
         console::print(line);
         return;
@@ -109,6 +110,9 @@ fn print(what: &FragStatArgs, path: &[u8], state: &FileState, bytes: &ByteCounts
     }
     if state.pinned {
         name.push_str(" (pinned)");
+    }
+    if state.kept {
+        name.push_str(" (kept)");
     }
     if state.conflict {
         name.push_str(" (conflict: also changed on the backing file system)");

@@ -649,8 +649,8 @@ class FileSystem(AbstractFileSystem):
         """
         return Operation(self._start(path, "sync", force))
 
-    def prestage(self, path: Paths, *, keep: bool = False, force: Winner = None) -> Operation:
-        """Loads files into the buffer. With `keep`, buffered clean data is not read again."""
+    def prestage(self, path: Paths, *, keep: bool = True, force: Winner = None) -> Operation:
+        """Loads files into the buffer. Only with `keep=False` is buffered data read again."""
         return Operation(self._start(path, "prestage-keep" if keep else "prestage", force))
 
     def purge(self, path: Paths, *, dirty: bool = False) -> Operation:

@@ -34,7 +34,7 @@ def main(run: str) -> None:
     dist.init_process_group("gloo")
     fs = burstbay.FileSystem()
     if dist.get_rank() == 0:
-        fs.prestage(f"{run}/samples", keep=True).wait()
+        fs.prestage(f"{run}/samples").wait()
     dist.barrier()
     samples = Samples(fs, f"{run}/samples")
     loader = DataLoader(samples, batch_size=8, sampler=DistributedSampler(samples), num_workers=2)

@@ -27,7 +27,7 @@ def test_data_moves_between_the_states(fs, here, backing):
     assert fs.residency(here).wait() == burstbay.Residency(files=2, size=size)
 
     async def prestage():
-        await asyncio.gather(fs.prestage(f"{here}/a"), fs.prestage(f"{here}/d", keep=True))
+        await asyncio.gather(fs.prestage(f"{here}/a"), fs.prestage(f"{here}/d", keep=False))
         return await fs.residency(here)
 
     state = asyncio.run(prestage())

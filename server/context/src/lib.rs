@@ -4,6 +4,7 @@ pub mod auth;
 pub mod authorize;
 pub mod event_queue;
 pub mod expiry_queue;
+pub mod generations;
 pub mod handovers;
 pub mod lease;
 pub mod observations;

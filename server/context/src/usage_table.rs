@@ -333,6 +333,8 @@ mod tests {
             calls: vec![most; 1_000],
             first_age_ms: 0,
             last_age_ms: most,
+            hit_bytes: most,
+            miss_bytes: most,
         };
         table.add(Account::default(), &usage, at(1));
         table.add(Account::default(), &usage, at(2));
@@ -342,6 +344,7 @@ mod tests {
             .next()
             .unwrap();
         assert_eq!((row.usage.read_bytes, row.usage.metadata_calls()), (most, most));
+        assert_eq!([row.usage.hit_bytes, row.usage.miss_bytes], [most; 2]);
         assert_eq!(row.usage.calls.len(), bb_proto::accounting::Call::ALL.len());
         assert!(row.usage.first_age_ms >= row.usage.last_age_ms);
     }

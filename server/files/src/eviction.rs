@@ -289,6 +289,7 @@ impl Evictions {
         if let Some(op) = record.failure_note() {
             self.records.change_within(partition, tenure, fid, FileChange::Dequeue { op }).await?;
         }
+        self.records.retire_ctime(fid, &record);
         if !record.is_redundant() || !record.rare().truncates.is_empty() {
             self.evicted_at(fid).set(self.ctx.shared.tick());
         }

@@ -17,6 +17,7 @@
 //! | `AdvisoryLocks` | `lock_requests`, `lock_table` | the advisory locks of applications |
 //! | `Overwritten` | `overwritten` | the files that are synced at once, because they replace synced ones |
 //! | `Successors` | `successors` | the search for further such files |
+//! | `KeptReads` | `kept_reads` | the bytes that were read from kept directories |
 //! | `Evictions` | `eviction` | the removal of records that have no buffered data |
 //! | `Drops` | `drops` | the drops of deleted files, and the work that is finished in the background |
 //! | `Claims` | `claims` | the claims that keep the writers of a file coherent |
@@ -54,6 +55,7 @@ mod drops;
 mod eviction;
 mod external_change;
 pub mod holds;
+mod kept_reads;
 mod lock_requests;
 mod lock_table;
 pub mod lost;
@@ -62,7 +64,7 @@ mod overwritten;
 mod racing_opens;
 mod records;
 mod removal_turns;
-mod service;
+pub mod service;
 mod set_id;
 pub mod stamp;
 mod stranded;

@@ -14,9 +14,9 @@ use bb_partition::handlers::lookup::lookup_fragments;
 use bb_partition::table::FileRecords;
 use bb_partition::{Partition, PartitionHost};
 use bb_proto::meta::{
-    Attributes, BfsStamp, ContentsState, Done, FileDrop, FileHandle, FileOpen, FileRenamed,
-    FileSize, FileStart, FileStat, FileState, FileTruncate, PFid, SessionRenew, SetIdStep,
-    WRITER_HOLD, decode, encode,
+    Attributes, BfsHandle, BfsStamp, ContentsState, Done, FileDrop, FileHandle, FileOpen,
+    FileRenamed, FileSize, FileStart, FileStat, FileState, FileTruncate, PFid, SessionRenew,
+    SetIdStep, WRITER_HOLD, decode, encode,
 };
 use bb_proto::{
     Capability, Code, Commit, Failure, Fid, Kind, PartitionId, RegionIndex, Rights, SessionId,
@@ -33,6 +33,7 @@ use super::dir_sync::DirSync;
 use super::drops::Drops;
 use super::eviction::Evictions;
 use super::external_change::IfEmptied;
+use super::kept_reads::KeptReads;
 use super::lock_requests::AdvisoryLocks;
 use super::opens::{Open, Opener, Opens, session_ended};
 use super::overwritten::Overwritten;
@@ -67,6 +68,8 @@ pub struct FileService {
     pub successors: Rc<Successors>,
     /// The overwritten files.
     pub overwritten: Rc<Overwritten>,
+    /// The reads from kept directories.
+    pub kept_reads: KeptReads,
     /// How long clients have to reclaim their opens, which is also the lease of a session.
     grace: Duration,
 }
@@ -120,6 +123,7 @@ impl FileService {
             drops,
             successors,
             overwritten,
+            kept_reads: KeptReads::default(),
             grace,
         })
     }
@@ -325,6 +329,9 @@ impl FileService {
         if request.created_after == 0 && self.records.is_quarantined(partition, fid) {
             Box::pin(self.records.await_creator(partition, fid, request.stamp)).await;
         }
+        if self.records.may_precede_report(partition, &request) {
+            Box::pin(self.records.await_report(partition, &request)).await;
+        }
         let is_writer = opens_for_writing(&request);
         let lock = self.records.lock(fid).await;
         self.prepare_record(partition, fid, &request).await?;
@@ -353,6 +360,21 @@ impl FileService {
             contents.held_unsynced_bytes = Some(self.records.count_unsynced(partition, fid).await);
         }
         Ok(handle)
+    }
+
+    /// Creates or updates a file's record as an open would, but registers no open. The caller has a
+    /// [hold](Evictions::hold) on the file.
+    #[inline(never)]
+    pub fn ensure_record<'a>(
+        &'a self,
+        partition: &'a Rc<Partition>,
+        request: &'a FileOpen,
+    ) -> LocalBoxFuture<'a, Result<(), Failure>> {
+        boxed(|| async move {
+            let fid = Fid::from(request.fid);
+            let _lock = self.records.lock(fid).await;
+            self.prepare_record(partition, fid, request).await
+        })
     }
 
     /// Checks an open request, and returns its file.
@@ -595,7 +617,7 @@ impl FileService {
             );
         }
         self.records.set_path(partition, fid, &message.path).await?;
-        self.records.status_changed(partition, fid).await?;
+        self.records.status_changed(partition, fid, message.before).await?;
         Ok(self.records.state_of(partition, fid))
     }
 
@@ -676,6 +698,13 @@ impl FileService {
         self.records.check_not_fencing(partition, fid)?;
         let record = self.records.record(partition, fid).ok_or_else(stale)?;
         if close {
+            if let Some(reads) = request.reads.filter(|_| capability.rights.allows(Rights::READ)) {
+                self.kept_reads.note_reads(&record, reads);
+                // The reads of a larger file show in its lookups.
+                if record.size <= START_BYTES_MAX {
+                    partition.state.borrow_mut().regions.note_read(fid, 0, self.ctx.shared.tick());
+                }
+            }
             self.opens.remove(fid, request.open_id);
             self.claims.end_holder_at_close(&capability, request.ends_holder);
             self.after_close(partition, fid, &record);
@@ -790,4 +819,20 @@ impl FileService {
 
 fn opens_for_writing(request: &FileOpen) -> bool {
     Rights(request.rights).allows(Rights::WRITE)
+}
+
+/// Describes a file as a reader's open would, for [`FileService::ensure_record`]. `tick` precedes the
+/// call that has returned its attributes.
+pub fn reader_open(bfs_handle: BfsHandle, attributes: &Attributes, tick: u64) -> FileOpen {
+    FileOpen {
+        fid: fid_of(&bfs_handle).into(),
+        rights: Rights::READ.0,
+        stamp: stamp_of(attributes),
+        ctime_ns: attributes.ctime_ns,
+        tick,
+        file_owner: Some(attributes.into()),
+        is_set_id: set_id_bits(attributes.mode) != 0,
+        bfs_handle,
+        ..FileOpen::default()
+    }
 }

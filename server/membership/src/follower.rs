@@ -5,13 +5,11 @@ mod voting;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
-use std::time::Duration;
 
 use bb_cluster::{
     Annex, Audience, ClusterMap, MapDelta, MapHistory, MapUpdate, NodeEntry, NodeState,
 };
 use bb_commitlog::Log;
-use bb_context::authorize::visible_user;
 use bb_proto::meta::{GetMap, GetMapReply, decode};
 use bb_proto::{Failure, Kind, NodeId};
 use bb_transport::{Address, Peer, Role};
@@ -26,9 +24,6 @@ use crate::propose::Proposer;
 use crate::raft::group::RaftGroup;
 use crate::report::send_report;
 use crate::shards::ViewChange;
-
-/// How long a request for the map waits for the server's user database.
-const GROUP_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The only part that changes this node's map and annex. It acts on each new map.
 pub(crate) struct MapFollower {
@@ -198,11 +193,11 @@ impl MapFollower {
         });
     }
 
-    pub(crate) async fn get_map(self: &Rc<Self>, request: GetMap, peer: &Peer) -> GetMapReply {
+    pub(crate) fn get_map(self: &Rc<Self>, request: GetMap, peer: &Peer) -> GetMapReply {
         if let Some(voter) = &self.group.voter() {
             self.sync_from_raft(voter);
         }
-        let audience = self.audience(peer).await;
+        let audience = if peer.role == Role::Server { Audience::Trusted } else { Audience::User };
         let chunk_log2 = self.env.shared.chunk.encode();
         // A node that has never started has a map without its annex. Other servers need both.
         let own = self.env.shared.map().node(self.env.shared.node).map(NodeEntry::state);
@@ -215,19 +210,6 @@ impl MapFollower {
             reply.domains = self.local.domains().by_node;
         }
         self.with_annex(reply, request.annex_epoch, peer.role)
-    }
-
-    /// A failover must not depend on the user database. If that fails, an administrator therefore
-    /// gets the map of an ordinary user.
-    async fn audience(&self, peer: &Peer) -> Audience {
-        if self.env.shared.map().auto_prestage.is_empty() {
-            return Audience::Trusted;
-        }
-        match self.env.rt.timeout(GROUP_LOOKUP_TIMEOUT, visible_user(&self.env.shared, peer)).await
-        {
-            Ok(Ok(None)) => Audience::Trusted,
-            _ => Audience::User,
-        }
     }
 
     /// Returns the update from `epoch` to the current map.

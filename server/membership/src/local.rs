@@ -18,7 +18,9 @@ use prost::Message;
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The newest version of the records of this stream.
-const FORMAT_VERSION: u32 = 14;
+const FORMAT_VERSION: u32 = 15;
+/// The version of a record without an annex of format 23. Release 0.5 can read it.
+const PREVIOUS_VERSION: u32 = 14;
 
 /// A record or snapshot of the stream. Fields that are set replace the previous values.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -116,8 +118,9 @@ impl LocalState {
 
     /// Encodes a snapshot.
     pub fn snapshot(&self) -> Vec<u8> {
+        let has_format_23 = self.annex.as_ref().is_some_and(Annex::has_format_23);
         LocalRecord {
-            version: FORMAT_VERSION,
+            version: if has_format_23 { FORMAT_VERSION } else { PREVIOUS_VERSION },
             shards: self.shards,
             chunk_log2: Some(self.chunk.encode()).filter(|log2| *log2 != 0),
             map: Some(self.map.clone()),
@@ -190,7 +193,7 @@ impl LocalStore {
         boxed(|| async move {
             assert!(incarnation.0 > self.state.borrow().incarnation, "incarnations only increase");
             let record = LocalRecord {
-                version: FORMAT_VERSION,
+                version: PREVIOUS_VERSION,
                 incarnation: Some(incarnation.0),
                 ..LocalRecord::default()
             };
@@ -211,7 +214,7 @@ impl LocalStore {
         let mark = self.state.borrow().mark() + 1;
         self.state.borrow_mut().mark = Some(mark);
         let record =
-            LocalRecord { version: FORMAT_VERSION, mark: Some(mark), ..LocalRecord::default() };
+            LocalRecord { version: PREVIOUS_VERSION, mark: Some(mark), ..LocalRecord::default() };
         let bytes = record.encode_to_vec();
         let mut reservation = self.log.admit(Class::Control, bytes.len()).await?;
         self.log.append(Stream::Node.id(), &mut reservation, &bytes)?.durable.await?;

@@ -5,9 +5,11 @@
 //! to check for a format up to 21.
 //!
 //! Every peer that passes the handshake can apply those commands, so no node is asked, and a node
-//! that is down cannot block a start. A later command waits for the confirmation of all nodes.
+//! that is down cannot block a start. A later command waits for the confirmation of all nodes,
+//! and the Raft leader enables format 23 as soon as it has that.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use bb_cluster::{Annex, AnnexChange, ClusterMap, Command, TreeChange};
 use bb_proto::meta::{NodeStatus, StatusRequest, decode};
@@ -16,6 +18,9 @@ use futures_util::future::join_all;
 
 use crate::env::Env;
 use crate::{Membership, RETRY_DELAY};
+
+/// How often the leader of an upgraded cluster asks whether all nodes run this release.
+const UPGRADE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The next command that must take effect before a process announces itself.
 fn missing_format(map: &ClusterMap, annex: &Annex) -> Option<Command> {
@@ -42,6 +47,21 @@ impl Membership {
             if missing() == Some(command) {
                 self.env.rt.sleep(RETRY_DELAY).await;
             }
+        }
+    }
+
+    /// Returns once the cluster has format 23. Until then, it proposes that whenever this node is the
+    /// Raft leader.
+    pub async fn finish_upgrade(self: Rc<Self>) {
+        let enable = Command::annex(AnnexChange::EnableFormat23(()));
+        self.joined().await;
+        while !self.env.shared.annex().has_format_23() {
+            if self.leader() == Some(self.env.shared.node)
+                && let Err(failure) = self.change_annex(&enable).await
+            {
+                tracing::debug!(%failure, "cannot enable format 23; will retry");
+            }
+            self.env.rt.sleep(UPGRADE_INTERVAL).await;
         }
     }
 }

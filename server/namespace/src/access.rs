@@ -4,7 +4,7 @@ use bb_bfs::{BfsError, confirmed};
 use bb_files::FileContext;
 use bb_files::context::to_failure;
 use bb_proto::meta::{
-    Attributes, BfsHandle, FileHandle, FileSize, FileState, FileTruncate, Namespace as Request,
+    Attributes, FileHandle, FileSize, FileState, FileTruncate, Namespace as Request,
 };
 use bb_proto::{
     Capability, Code, Commit, Failure, Fid, Kind, Rights, SessionId, partition_of_session,
@@ -61,23 +61,6 @@ impl FileAccess {
             ..FileSize::default()
         };
         self.ctx.call_file::<_, FileState>(Kind::FileClose, fid, &close).await.map(drop)
-    }
-
-    /// Adds [`Rights::PROMOTE`] for a reader of a file below a directory with auto-prestage.
-    pub(super) async fn with_auto_prestage(
-        &self,
-        rights: Rights,
-        path: &[u8],
-        file: &BfsHandle,
-    ) -> Rights {
-        let map = self.ctx.shared.map();
-        if map.auto_prestage.is_empty() || !rights.allows(Rights::READ) {
-            return rights;
-        }
-        // The path that the client used may lead through a symbolic link.
-        let found = self.ctx.bfs.path_of(file).await.ok().flatten();
-        let is_below = map.has_auto_prestage(found.as_deref().unwrap_or(path));
-        if is_below { rights.with(Rights::PROMOTE) } else { rights }
     }
 }
 

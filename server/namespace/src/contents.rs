@@ -8,6 +8,7 @@ use bb_context::Context;
 use bb_erasure::crc32c;
 use bb_files::FileContext;
 use bb_pgio::{Limits, PgIo, ReadOptions};
+use bb_proto::engine::ReadBytes;
 use bb_proto::lease::CONTENTS_BYTES_MAX;
 use bb_proto::meta::{
     FileHandle, FileSize, FileStart, FileState, Lookup, ReadThrough, ReadThroughReply, decode,
@@ -30,6 +31,14 @@ pub(crate) fn places_of(start: FileStart, size: u64) -> Option<Vec<u8>> {
     let map = LookupReply::decode(&start.fragments).ok()?;
     let buffered: u64 = map.fragments.iter().map(|(one, _)| u64::from(one.len)).sum();
     (buffered == size && size <= map.zeros_from).then_some(start.fragments)
+}
+
+/// The sources of a read of all of a small file.
+fn whole_read(file: &FileHandle) -> ReadBytes {
+    let map = file.start.as_ref().and_then(|start| LookupReply::decode(&start.fragments).ok());
+    let fragments = map.iter().flat_map(|map| &map.fragments);
+    let buffer = fragments.map(|(one, _)| u64::from(one.len)).sum();
+    ReadBytes { buffer, backing: file.size.saturating_sub(buffer) }
 }
 
 pub(super) struct Reader {
@@ -58,18 +67,19 @@ impl Reader {
             0 => Some(Vec::new()),
             _ => self.read(capability, size, file.start.as_ref()).await,
         };
-        self.close(file);
+        self.close(file, contents.is_some());
         contents
     }
 
-    /// Closes a file in the background.
-    pub fn close(&self, file: &FileHandle) {
+    /// Closes a file in the background. `is_read` is true if the client gets its data or its places.
+    pub fn close(&self, file: &FileHandle, is_read: bool) {
         let (ctx, open_id) = (self.ctx.clone(), file.open_id);
         let fid = file.capability.fid.into();
         let close = FileSize {
             capability: file.capability.clone(),
             open_id,
             ends_holder: open_id,
+            reads: is_read.then(|| whole_read(file)),
             ..FileSize::default()
         };
         // If this fails, the open ends with the client's session.
@@ -103,7 +113,7 @@ impl Reader {
             let (group, start) =
                 (&map.groups[*group as usize].0, usize::try_from(fragment.offset).ok()?);
             let out = contents.get_mut(start..start + fragment.len as usize)?;
-            let (pg_offset, options) = (fragment.pg_offset as usize, ReadOptions::default());
+            let (pg_offset, options) = (fragment.pg_offset as usize, ReadOptions::OPTIONAL);
             match group.body {
                 PgBody::Inline { len, crc }
                     if len as usize == inline.len() && crc == crc32c(inline) =>
@@ -148,7 +158,7 @@ impl Reader {
         Some(data)
     }
 
-    /// Also prestages the file, so that the devices have it after an eviction from memory.
+    /// Also offers the file to the cache, so that the devices have it after an eviction from memory.
     async fn read_through(&self, capability: Capability, len: u32) -> Option<Vec<u8>> {
         let capability =
             Capability { rights: capability.rights.with(Rights::PROMOTE), ..capability };

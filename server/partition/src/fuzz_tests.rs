@@ -159,6 +159,7 @@ fn files() -> Vec<FileMutation> {
         of(FileChange::Rebase { stamp: GUARD }),
         of(FileChange::SetConflict { conflict: true }),
         of(FileChange::SetPinned { pinned: true }),
+        of(FileChange::SetKept { keep: 9, is_kept: true }),
         of(FileChange::SetHidden { hidden: true }),
         of(FileChange::Create {
             key: key(),

@@ -114,6 +114,7 @@ const fn file_change(change: &FileChange) -> &'static str {
         FileChange::SetEmptied => "file set emptied",
         FileChange::Retain { .. } => "file retain",
         FileChange::Release => "file release",
+        FileChange::SetKept { .. } => "file set kept",
     }
 }
 

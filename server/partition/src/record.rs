@@ -3,7 +3,7 @@
 //! ```text
 //! offset  bytes  field
 //!      0      4  magic "BBPR"
-//!      4      1  version, at most 12
+//!      4      1  version, at most 13
 //!      5      1  table
 //!      6      2  0
 //!      8      8  configuration number under which it was numbered
@@ -22,13 +22,16 @@ use bb_proto::{ConfigNumber, DecodeError, PartitionId, Reader};
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
+use super::file::{FileChange, FileMutation};
 use super::mutation::Mutation;
 
 /// Size of the record header.
 pub const RECORD_HEADER_BYTES: usize = 40;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"BBPR");
-const VERSION: u8 = 12;
+const VERSION: u8 = 13;
+/// The version of all records but those of format 23. Release 0.5 can read it.
+const PREVIOUS_VERSION: u8 = 12;
 
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned, Clone, Copy)]
 #[repr(C)]
@@ -98,9 +101,13 @@ pub struct RecordNumbers {
 /// Fills in the header of a record that consists of a blank header and the body.
 pub fn number_record(record: &mut [u8], numbers: RecordNumbers, mutation: &Mutation) {
     let (header, body) = record.split_at_mut(RECORD_HEADER_BYTES);
+    let version = match mutation {
+        Mutation::File(FileMutation { change: FileChange::SetKept { .. }, .. }) => VERSION,
+        _ => PREVIOUS_VERSION,
+    };
     let wire = RecordWire {
         magic: U32::new(MAGIC),
-        version: VERSION,
+        version,
         table: mutation.table() as u8,
         reserved: U16::ZERO,
         config: U64::new(numbers.config.0),

@@ -8,6 +8,8 @@ use bb_mutants::Mutant;
 use bb_proto::{DeviceId, Member, NodeId, PgBody, PgDescriptor, Tick};
 
 use self::spread::Topology;
+use crate::PartitionState;
+use crate::pg::Pg;
 
 /// Whether a group has more failed or corrupt members than parity blocks. `corrupt` is a bitmap.
 /// Offline members do not count, because they may return.
@@ -17,6 +19,26 @@ pub fn is_lost(map: &ClusterMap, descriptor: &PgDescriptor, corrupt: u32) -> boo
         map.device(member.device).is_some_and(|entry| entry.state() == DeviceState::Failed)
     };
     (bitmap(members, has_failed) | corrupt).count_ones() > u32::from(*parity)
+}
+
+/// Whether a group has no parity in a cluster that has some, as after a prestage.
+pub fn lacks_parity(map: &ClusterMap, descriptor: &PgDescriptor) -> bool {
+    map.parity > 0 && matches!(descriptor.body, PgBody::Blocks { parity: 0, .. })
+}
+
+/// Whether a group at its home needs no redundancy, because it is a prestaged copy of data on the
+/// backing file system. Its loss is no fault of the cluster.
+pub fn is_expendable(map: &ClusterMap, state: &PartitionState, pg: &Pg) -> bool {
+    if !lacks_parity(map, &pg.descriptor) || !pg.is_local() {
+        return false;
+    }
+    let own = state.pgs.reference(pg.descriptor.pg);
+    let mut regions = state.regions.of_file(pg.fid).filter_map(|id| state.regions.get(id));
+    regions.all(|region| {
+        let fragments = region.fragments();
+        fragments.counts().dirty + fragments.counts().pending == 0
+            || fragments.extents(0, u64::MAX).all(|extent| extent.unsynced_group() != own)
+    })
 }
 
 fn bitmap(members: &[Member], is_set: impl Fn(&Member) -> bool) -> u32 {
@@ -282,6 +304,11 @@ impl Group<'_> {
         let readable = self.corrupt & self.bitmap(&[Availability::Up]);
         let index = u8::try_from(readable.trailing_zeros()).ok().filter(|_| readable != 0)?;
         self.assess().lost.then_some(Need { index, reason: Reason::Corrupt })
+    }
+
+    /// Whether a member's node has been down for longer than `rebuild-after`.
+    pub fn is_overdue(&self) -> bool {
+        self.bitmap(&[Availability::Overdue]) != 0
     }
 
     /// The number of parity blocks.

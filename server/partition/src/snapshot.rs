@@ -3,7 +3,7 @@
 //! ```text
 //! offset  bytes  field
 //!      0      4  magic "BBPS"
-//!      4      4  version, at most 10
+//!      4      4  version, at most 11
 //!      8      8  length of the state
 //!     16         the state (canonical), then the logged tail: a count, and each record with its
 //!                length before it
@@ -22,7 +22,9 @@ use super::table::{put_bytes, put_len, put_u32, put_u64, take_bytes, take_len};
 use super::table::{take_u32, take_u64};
 
 const MAGIC: u32 = u32::from_le_bytes(*b"BBPS");
-const VERSION: u32 = 10;
+const VERSION: u32 = 11;
+/// The version of a snapshot without kept files. Release 0.5 can read it.
+const PREVIOUS_VERSION: u32 = 10;
 
 /// Position of the state's length field.
 const LENGTH_AT: Range<usize> = 8..16;
@@ -50,7 +52,8 @@ impl SnapshotHead {
         let state_bytes = usize::try_from(source.item(PartitionState::memory_bytes).await?);
         let mut out = Writer::with_capacity(EMPTY_BYTES + state_bytes.unwrap_or(0));
         put_u32(&mut out, MAGIC);
-        put_u32(&mut out, VERSION);
+        let has_kept = source.item(|state| state.files.has_kept()).await?;
+        put_u32(&mut out, if has_kept { VERSION } else { PREVIOUS_VERSION });
         put_u64(&mut out, 0);
         encode_state(source, &mut out).await?;
         let state_bytes = (out.written().len() - LENGTH_AT.end) as u64;

@@ -183,6 +183,9 @@ impl PartitionState {
                 self.regions.set_file_exempt(mutation.fid, work, false);
             }
         }
+        if matches!(mutation.change, FileChange::SetKept { is_kept: false, .. }) {
+            self.regions.set_file_exempt(mutation.fid, Work::Purge, false);
+        }
         if mutation.change != FileChange::EvictWithRegions {
             return self.files.apply(context, mutation);
         }

@@ -134,7 +134,10 @@ impl FileRunner {
         let is_sync = job.residency == Kind::Sync;
         let record = job.record()?;
         // Without a hidden link, the buffer holds the only copy of an unlinked open file.
-        if record.rare().pinned && !Mutant::IgnorePin.is_active() || record.rare().deleted {
+        if record.rare().pinned && !Mutant::IgnorePin.is_active()
+            || record.rare().deleted
+            || record.is_kept() && !is_sync
+        {
             return Ok(());
         }
         let (work, result) = if is_sync {
@@ -489,7 +492,8 @@ impl FileRunner {
         let (first, log2) = (job.range.start, record.region_log2);
         let end = job.range.end.min(found.size).min(record.size);
         self.check_fits(end.saturating_sub(first))?;
-        if job.refresh && !record.rare().emptied && check_pin(job, &record).is_ok() {
+        let may_purge = !record.rare().emptied && !record.is_kept();
+        if job.refresh && may_purge && check_pin(job, &record).is_ok() {
             self.purge_clean(job, &record, job.range).await?;
         }
         if first >= end {
@@ -521,13 +525,16 @@ impl FileRunner {
         let map = self.ctx.shared.map();
         let devices = map.devices.iter().filter(|device| !device.retired);
         let capacity = devices.map(|device| device.capacity_bytes).fold(0, u64::saturating_add);
-        let capacity = capacity / u64::from(map.data + map.parity).max(1) * u64::from(map.data);
+        let capacity = match self.ctx.shared.annex().has_format_23() {
+            true => capacity,
+            false => capacity / u64::from(map.data + map.parity).max(1) * u64::from(map.data),
+        };
         if bytes <= capacity {
             return Ok(());
         }
         let why = format!(
-            "the prestage needs {} MiB, holes included, but the whole buffer holds {} MiB without \
-             its parity; the file can be read without a prestage",
+            "the prestage needs {} MiB, holes included, but the whole buffer holds {} MiB; \
+             the file can be read without a prestage",
             bytes.div_ceil(1 << 20),
             capacity >> 20
         );
@@ -541,7 +548,7 @@ impl FileRunner {
         if job.region_kind() == Kind::Purge {
             check_pin(job, &record)?;
             // Without a hidden link, the buffer holds the only copy of an unlinked open file.
-            if record.rare().deleted {
+            if record.rare().deleted || record.is_kept() {
                 return Ok(());
             }
         }

@@ -74,17 +74,26 @@ impl Groups {
         self.slice_io.get(&self.ctx, slice)
     }
 
-    /// The geometry for new groups, reduced if fewer devices are available. Too few devices gives
-    /// `Busy` and not `NoSpace`, because most are only temporarily offline.
+    /// The geometry of a prestaged group. It needs no parity, because the backing file system has
+    /// its data. With one block, a failed node takes only its own share of the prestaged data.
     pub(super) fn stage_geometry(&self) -> Result<Geometry, Failure> {
-        self.geometry_for(&self.io)
+        match self.ctx.shared.annex().has_format_23() {
+            true => self.usable_geometry(&self.io, 1, 0),
+            // An older server would take the failure of such a block for a loss.
+            false => self.geometry_for(&self.io),
+        }
     }
 
-    /// The geometry of a group that `io` writes now.
+    /// The geometry of a group that `io` writes now, reduced if fewer devices are available. Too few
+    /// devices gives `Busy` and not `NoSpace`, because most are only temporarily offline.
     pub(super) fn geometry_for(&self, io: &GroupIo) -> Result<Geometry, Failure> {
         let map = self.ctx.shared.map();
+        self.usable_geometry(io, map.data, map.parity)
+    }
+
+    fn usable_geometry(&self, io: &GroupIo, data: u32, parity: u32) -> Result<Geometry, Failure> {
         let small = |count: u32| u8::try_from(count).unwrap_or(u8::MAX);
-        let wanted = Geometry::new(small(map.data), small(map.parity));
+        let wanted = Geometry::new(small(data), small(parity));
         let wanted = wanted.map_err(|error| Failure::new(Code::Invalid, error.to_string()))?;
         io.background.usable_geometry(wanted).ok_or_else(|| {
             Failure::new(Code::Busy, "too few devices are available to write a parity group")

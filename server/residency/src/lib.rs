@@ -19,6 +19,7 @@
 //! | `publishing` | `Publishing` | syncs of files in write-back trees |
 //! | `region`, `region_request` | `RegionRunner` | the region-level half, and the deduplication of its requests |
 //! | `batch`, `lost` | | planning the I/O of a sync; counting and discarding lost data |
+//! | `keep` | `KeptFiles` | marking, loading and releasing the files of kept directories |
 //! | `marks` | `Marks` | the region-level half of a discard |
 //! | `pack` | `Packer` | packing inline groups, and compacting mostly overwritten ones |
 //! | `group`, `group_io` | `Groups` | reading and writing parity groups |
@@ -26,7 +27,8 @@
 //! | `limits` | `Limits` | QoS rules and fair shares |
 //! | `intent_recovery` | `IntentRecovery` | intents left by previous primaries |
 //! | `blocked` | `BlockedFiles` | files that wait for such intents |
-//! | `auto` | see there | the engine: automatic sync, purge and prestage, and quotas |
+//! | `auto` | see there | the engine: automatic sync and purge, and quotas |
+//! | `cache` | see there | loading data that is read again |
 //! | `partitions`, `error` | | access to this node's partitions; error conversion |
 //!
 //! Large futures that other crates await are boxed in non-generic `#[inline(never)]` functions. An
@@ -35,6 +37,7 @@
 mod auto;
 mod batch;
 mod blocked;
+mod cache;
 mod error;
 mod file_jobs;
 mod file_requests;
@@ -43,6 +46,7 @@ mod flush;
 mod group;
 mod group_io;
 mod intent_recovery;
+mod keep;
 mod limits;
 mod lost;
 mod marks;
@@ -70,12 +74,14 @@ use bb_runtime::boxed;
 use bb_transport::{Incoming, Response};
 use futures_util::future::LocalBoxFuture;
 
-use self::auto::{Aging, ClusterPressure, PinnedCount, Promotions, Quotas, Reports, Schedule};
+use self::auto::{Aging, ClusterPressure, PinnedCount, Quotas, Reports, Schedule};
 use self::blocked::BlockedFiles;
+use self::cache::Fills;
 use self::file_run::FileRunner;
 use self::flush::Flushes;
 use self::group::Groups;
 use self::intent_recovery::IntentRecovery;
+use self::keep::KeptFiles;
 use self::limits::Limits;
 use self::marks::Marks;
 use self::pack::Packer;
@@ -108,10 +114,12 @@ pub struct ResidencyService {
     flushes: Rc<Flushes>,
     publishing: Rc<Publishing>,
     regions: Rc<RegionRunner>,
+    kept: KeptFiles,
     marks: Rc<Marks>,
     packer: Packer,
     groups: Rc<Groups>,
     reader: BackingReader,
+    fills: Rc<Fills>,
     limits: Rc<Limits>,
     recovery: Rc<IntentRecovery>,
     blocked: Rc<BlockedFiles>,
@@ -138,13 +146,13 @@ impl ResidencyService {
         let blocked = BlockedFiles::new(ctx.clone());
         let recovery = IntentRecovery::new(ctx.clone(), partitions.clone());
         let limits = Limits::new(ctx.clone(), pressure.clone(), flushes.clone(), budget);
-        let promotions = Promotions::new(ctx.clone(), pressure.clone());
+        let fills = Fills::new(ctx.clone(), partitions.clone(), pressure.clone());
         let reader = BackingReader::new(
             &node,
             partitions.clone(),
             files.clone(),
             limits.clone(),
-            promotions,
+            fills.clone(),
             budget,
         );
         let groups = Groups::new(node, budget);
@@ -179,6 +187,7 @@ impl ResidencyService {
             quotas: Quotas::new(ctx.clone(), partitions.clone(), schedule.clone()),
             pinned: PinnedCount::new(ctx.clone(), partitions.clone(), files.clone()),
             has_full_device: Cell::new(false),
+            kept: KeptFiles::default(),
             started: Cell::new(false),
             ctx,
             partitions,
@@ -192,6 +201,7 @@ impl ResidencyService {
             packer,
             groups,
             reader,
+            fills,
             limits,
             recovery,
             blocked,
@@ -224,6 +234,11 @@ impl ResidencyService {
         self.ctx.rt.spawn(async move { this.packer.pack_loop().await });
         let this = self.clone();
         self.ctx.rt.spawn(async move { this.packer.compact_loop().await });
+        self.ctx.rt.spawn(self.fills.clone().run());
+        self.ctx.rt.spawn(self.clone().expire_uses());
+        self.ctx.rt.spawn(self.clone().refresh_access_times());
+        let this = self.clone();
+        self.ctx.rt.spawn(async move { this.kept.sweep_loop(&this.ctx, &*this.partitions).await });
         let (rt, bfs) = (self.ctx.rt.clone(), self.ctx.bfs.clone());
         self.ctx.rt.spawn(async move {
             loop {
@@ -255,6 +270,7 @@ impl ResidencyService {
                 Kind::ReadThrough => self.reader.serve(&partition()?, &request).await,
                 Kind::RegionOperation => self.regions.serve(partition()?, &request).await,
                 Kind::AutoOperation => self.serve_automatic(partition()?, &request).await,
+                Kind::KeepFile => Box::pin(self.serve_keep_file(partition()?, &request)).await,
                 Kind::UsageReport => self.reports.serve(&request),
                 Kind::PinnedSpace => {
                     Ok(Response::body(bb_proto::meta::encode(&self.pinned.space())))

@@ -129,7 +129,7 @@ impl Packer {
         id: RegionId,
         groups_min: usize,
     ) -> Result<u64, Failure> {
-        let geometry = self.groups.stage_geometry()?;
+        let geometry = self.groups.geometry_for(self.groups.io())?;
         let packing = Packing::collect(partition, id, geometry);
         let Some(packing) = packing.filter(|packing| packing.groups().len() >= groups_min) else {
             return Ok(0);

@@ -26,7 +26,7 @@ use bb_runtime::sync::Semaphore;
 use bb_runtime::{BufMut, BufPool};
 use bb_transport::{Incoming, Response};
 
-use super::auto::Promotions;
+use super::cache::{Fills, Miss};
 use super::limits::Limits;
 use super::{Partitions, error};
 
@@ -37,8 +37,34 @@ const BUDGET_TIMEOUT: Duration = Duration::from_secs(5);
 struct ReadThroughState {
     bfs_handle: BfsHandle,
     region_log2: u32,
+    size: u64,
     /// Bytes from this offset on read as zeros, because a truncate is in progress.
     zeros_from: u64,
+}
+
+impl ReadThroughState {
+    /// Describes a read of `bytes` in one of the file's regions.
+    fn miss(
+        &self,
+        partition: &Partition,
+        request: &Incoming,
+        id: RegionId,
+        bytes: u64,
+    ) -> Miss<'_> {
+        let start = u64::from(id.region.0) << self.region_log2;
+        let region_bytes = self.size.saturating_sub(start).min(1 << self.region_log2);
+        let state = partition.state();
+        let buffered =
+            state.regions.get(id).map_or(0, |region| region.fragments().counts().bytes());
+        Miss {
+            id,
+            bfs_handle: &self.bfs_handle,
+            reader: bb_context::payer::payer_of(request),
+            bytes,
+            missing_bytes: region_bytes.saturating_sub(buffered),
+            is_expected_again: false,
+        }
+    }
 }
 
 /// A valid range to read.
@@ -81,7 +107,7 @@ pub(super) struct BackingReader {
     partitions: Rc<dyn Partitions>,
     files: Rc<FileService>,
     limits: Rc<Limits>,
-    promotions: Rc<Promotions>,
+    fills: Rc<Fills>,
     /// The bytes of the buffers that reads may hold.
     budget: Semaphore,
 }
@@ -92,20 +118,12 @@ impl BackingReader {
         partitions: Rc<dyn Partitions>,
         files: Rc<FileService>,
         limits: Rc<Limits>,
-        promotions: Rc<Promotions>,
+        fills: Rc<Fills>,
         budget_bytes: u64,
     ) -> Self {
         assert!(budget_bytes >= PAYLOAD_BYTES_MAX.into(), "the largest read fits in the budget");
         let budget = Semaphore::new(budget_bytes);
-        Self {
-            ctx: ctx.into(),
-            pool: ctx.pool.clone(),
-            partitions,
-            files,
-            limits,
-            promotions,
-            budget,
-        }
+        Self { ctx: ctx.into(), pool: ctx.pool.clone(), partitions, files, limits, fills, budget }
     }
 
     pub(super) async fn serve(
@@ -130,8 +148,12 @@ impl BackingReader {
         let (mut buffer, got) = self.read_backing(request, &file_state.bfs_handle, range).await?;
         // Check after the read, so that any truncate that began before the read is seen.
         check_backed(&partition.state(), fid, range, message.only_if_synced)?;
-        if got > 0 && capability.rights.allows(Rights::PROMOTE) {
-            self.promotions.promote(id, bb_context::payer::payer_of(request));
+        if !message.only_if_synced {
+            let is_expected_again = capability.rights.allows(Rights::PROMOTE);
+            self.fills.note_miss(&Miss {
+                is_expected_again,
+                ..file_state.miss(partition, request, id, got as u64)
+            });
         }
         let here = partition.state().regions.get(id).and_then(|region| region.truncating());
         let zeros_from = here.unwrap_or(u64::MAX).min(file_state.zeros_from);
@@ -139,6 +161,19 @@ impl BackingReader {
             usize::try_from(zeros_from.saturating_sub(message.offset)).unwrap_or(usize::MAX);
         buffer[got.min(valid_len)..].fill(0);
         Ok(reply_with(buffer, message.only_if_synced))
+    }
+
+    /// Reads a file on the BFS, so that it gets a new access time. A file of a write-back tree has
+    /// that time in its inode.
+    pub(super) async fn read_first_byte(&self, fid: Fid) -> Result<(), Failure> {
+        let file = self.read_through_state(fid).await?.bfs_handle;
+        if bb_proto::write_back::synthetic_key(file.handle_type, &file.handle).is_some() {
+            return Ok(());
+        }
+        let mut buffer = self.pool.alloc(1).await;
+        buffer.set_len(1);
+        let read = self.ctx.bfs.read(&file, 0, buffer).await;
+        read.map(drop).map_err(|error| error::from_bfs(&error, "read"))
     }
 
     /// The region of a range, which must be one of `partition`.
@@ -204,6 +239,7 @@ impl BackingReader {
             return Ok(ReadThroughState {
                 bfs_handle: self.files.records.bfs_handle(&record.key),
                 region_log2: u32::from(record.region_log2),
+                size: record.size,
                 zeros_from: truncate.unwrap_or(u64::MAX),
             });
         }
@@ -224,7 +260,7 @@ impl BackingReader {
             u64::MAX
         };
         let region_log2 = file.region_log2.clamp(20, 40);
-        Ok(ReadThroughState { bfs_handle, region_log2, zeros_from })
+        Ok(ReadThroughState { bfs_handle, region_log2, size: file.size, zeros_from })
     }
 }
 

@@ -7,6 +7,7 @@ use bb_cluster::ImpairmentCause;
 use bb_context::tree_counters::TreeCounters;
 use bb_health::{Health, HealthState, text};
 use bb_nvme::DeviceStats;
+use bb_proto::activity::Counter;
 use bb_proto::connections::ConnectionStatus;
 use bb_proto::kind::MetricClass;
 use bb_proto::meta::{DeviceHealth, NodeStatus};
@@ -29,6 +30,7 @@ pub(super) fn render(sample: &Sample, shows_names: bool) -> Reply {
     connections(&mut out, &sample.connections);
     devices(&mut out, sample);
     data(&mut out, &sample.status);
+    read_cache(&mut out, sample);
     shards(&mut out, sample);
     backing_file_system(&mut out, &sample.status);
     rebuild(&mut out, &sample.status);
@@ -195,6 +197,23 @@ fn data(out: &mut Families, status: &NodeStatus) {
         ("auto_purged_bytes_total", "Bytes that automatic purges dropped.", engine.purged_bytes),
         ("auto_sync_paused_files", "Files whose automatic sync is paused after an error.", engine.paused_files),
     ]);
+}
+
+#[rustfmt::skip]
+fn read_cache(out: &mut Families, sample: &Sample) {
+    let help = "Bytes that applications read, for the sessions that the server serves.";
+    out.add_by("client_read_bytes_total", help, "source", &[
+        ("buffer", sample.activity.get(Counter::HitBytes)),
+        ("backing", sample.activity.get(Counter::MissBytes)),
+    ]);
+    let Some(engine) = &sample.status.engine else { return };
+    out.add_all(&[], &[
+        ("cache_filled_bytes_total", "Bytes that were loaded because they were read again.", engine.filled_bytes),
+        ("cache_in_use_bytes", "Clean bytes that are in use, and are purged last.", engine.in_use_bytes),
+    ]);
+    if let Some(seconds) = engine.purged_age_seconds {
+        out.add("auto_purged_age_seconds", "How long automatically purged data had been unused.", &[], seconds as f64);
+    }
 }
 
 #[rustfmt::skip]

@@ -10,7 +10,7 @@ use bb_context::pacing::Waited;
 use bb_context::tree_counters::TreeCounters;
 use bb_health::Health;
 use bb_nvme::DeviceStats;
-use bb_proto::activity::{ActivityRequest, NodeActivity};
+use bb_proto::activity::{ActivityRequest, Counters, NodeActivity};
 use bb_proto::connections::ConnectionStatus;
 use bb_proto::meta::{self, NodeStatus, StatusRequest};
 use bb_proto::needs::PinnedSpace;
@@ -58,6 +58,7 @@ pub(super) struct Sample {
     pub address: String,
     pub status: NodeStatus,
     pub requests: RequestStats,
+    pub activity: Counters,
     pub log: DeviceStats,
     pub devices: Vec<(DeviceId, DeviceStats)>,
     pub block_tables: BlockTables,
@@ -141,6 +142,7 @@ async fn take(node: &Rc<Shard>, polls: bool, connections: ConnectionStatus) -> S
         .filter(|one| has_slices && one.engine.as_ref().is_some_and(|all| all.pinned_bytes > 0))
         .filter_map(|one| map.node(NodeId(one.node)));
     let pinned = ask::<PinnedSpace>(node, with_pins.collect(), Kind::PinnedSpace, Vec::new()).await;
+    let activity = node.activity_totals().await;
     let cluster = || ClusterSample {
         map: (*map).clone(),
         annex: (*annex).clone(),
@@ -154,6 +156,7 @@ async fn take(node: &Rc<Shard>, polls: bool, connections: ConnectionStatus) -> S
         address: shared.address.0.to_string(),
         status,
         requests,
+        activity,
         log,
         devices,
         block_tables,

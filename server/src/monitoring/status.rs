@@ -18,7 +18,9 @@ pub(super) fn document(health: &Health<'_>, details: &Details, names: &Names) ->
     let nodes = health.nodes.iter().filter(|node| !node.entry.has_left());
     let nodes = nodes.map(|one| node(health, one, details.activity.get(&one.entry.id)));
     let engines = health.nodes.iter().filter_map(|node| node.status?.engine.as_ref());
-    let pinned: u64 = engines.map(|engine| engine.pinned_bytes).sum();
+    let pinned: u64 = engines.clone().map(|engine| engine.pinned_bytes).sum();
+    let in_use: u64 = engines.clone().map(|engine| engine.in_use_bytes).sum();
+    let purged_age_seconds = engines.filter_map(|engine| engine.purged_age_seconds).min();
     let events = details
         .events
         .as_ref()
@@ -34,7 +36,9 @@ pub(super) fn document(health: &Health<'_>, details: &Details, names: &Names) ->
         "partitions": { "all": map.partitions.len(), "healthy": health.redundancy.full },
         "bytes": {
             "dirty": bytes.dirty, "pending": bytes.pending, "clean": bytes.clean, "pinned": pinned,
+            "in_use": in_use,
         },
+        "purged_age_seconds": purged_age_seconds,
         "unpublished_names": health.unpublished_names(),
         "thresholds": { "sync": policy.sync_percent(), "purge": policy.purge_percent() },
         "rebuild": {

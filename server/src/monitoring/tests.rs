@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use bb_cluster::{
-    Annex, AutoPrestage, Change, ClusterMap, Command, DeviceEntry, Event, EventKind, Impairment,
-    ImpairmentCause, NodeEntry, NodeState, Outage, Quota,
+    Annex, Change, ClusterMap, Command, DeviceEntry, Event, EventKind, Impairment, ImpairmentCause,
+    NodeEntry, NodeState, Outage, Quota,
 };
 use bb_health::Warning;
 use bb_proto::accounting::Account;
@@ -91,7 +91,6 @@ fn status_names_no_job_user_group_or_file() {
     let changes = [
         Change::Quota(Quota { gid: PRIVATE_ID, limit_bytes: Some(1) }),
         Change::Quota(Quota { gid: PRIVATE_ID, limit_bytes: None }),
-        Change::AutoPrestage(AutoPrestage { directory: b"/secret".to_vec(), on: true }),
     ];
     let events = changes.map(|change| {
         Event::new(EventKind::Settings, 0, Command::in_term(change, 1).admin_action().unwrap())
@@ -100,6 +99,7 @@ fn status_names_no_job_user_group_or_file() {
     let warning = names::warning(Warning { kind: "sync_paused", nodes: vec![], message });
     let tree = Event::new(EventKind::Tree, 0, "move the write-back tree /secret tree ");
     let mut events = Vec::from(events);
+    events.push(Event::new(EventKind::Settings, 0, "switch auto-prestage on for /secret"));
     events.push(tree.clone().because(format!("requested by user {PRIVATE_ID} on host a")));
     events.push(tree.because("the tree is now /secret"));
     let text = large_status(events).to_string() + &warning;

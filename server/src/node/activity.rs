@@ -106,7 +106,8 @@ impl Shard {
         }
     }
 
-    async fn activity_totals(&self) -> Counters {
+    /// The counters of the whole node.
+    pub(crate) async fn activity_totals(&self) -> Counters {
         let shards = self.links.call_all(async |shard| shard.own_activity()).await;
         let bfs = self.ctx.bfs.traffic();
         let mut totals = Counters::of([

@@ -36,7 +36,7 @@ pub const PARTITIONS_MAX: u32 = 32_768;
 /// The parameters of a new cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FormatPlan {
-    /// The setting `sync-age`. Without it, the cluster enables its formats at the first start.
+    /// The setting `sync-age`. Without it, the cluster also starts without directory leases.
     pub sync_age_seconds: Option<i64>,
     /// Id of the first node.
     pub node: u32,
@@ -155,6 +155,7 @@ pub async fn format(
     if let Some(seconds) = plan.sync_age_seconds {
         state = state.with_sync_age(seconds).with_directory_leases();
     }
+    let state = state.with_format_23();
     let map = state.map.clone();
     create_raft_group(rt, &log, 1, state).await?;
     write_local_state(&log, NodeId(plan.node), &map, layout, plan.sizes).await?;

@@ -17,6 +17,7 @@
 //! | `additions` | queues the administrators' requests to add a device |
 //! | `qos` | admits requests under the QoS rules |
 //! | `trees` | the barrier between the states of a tree |
+//! | `keeps` | the figures of kept directories |
 //! | `failed_devices` | gives up a stopped device if that is safe, and keeps its block table |
 //! | `old_copy`, `block_check` | refuse an old copy of the log; find the blocks that the devices lack |
 //! | `checkpoint` | keeps the log short |
@@ -37,6 +38,7 @@ mod devices;
 mod failed_devices;
 mod format;
 mod inspect;
+mod keeps;
 mod log_monitor;
 mod logged;
 mod mount_monitor;
@@ -196,6 +198,8 @@ pub struct Shard {
     throttle: Rc<bb_files::throttle::Throttle>,
     /// Only that of the first shard is used.
     coordinator: crate::qos::Coordinator,
+    /// Only the first shard has any.
+    keep_runners: crate::keeps::Runners,
     /// See [`bb_proto::engine::RefuseWrites`].
     refuses_writes: std::cell::Cell<bool>,
     metadata_bytes_max: u64,

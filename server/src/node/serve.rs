@@ -120,6 +120,8 @@ impl Shard {
                 Kind::Tree => boxed(|| self.tree_registry().serve(&request)).await,
                 Kind::TreeMoved => boxed(|| self.tree_registry().serve_move(&request)).await,
                 Kind::TreeBarrier => boxed(|| self.serve_tree_barrier(&request)).await,
+                Kind::Keep => boxed(|| self.keep_registry().serve(&request)).await,
+                Kind::KeepSurvey => self.serve_keep_survey(&request),
                 Kind::QosRules => boxed(|| self.rule_registry().serve(&request)).await,
                 Kind::QosTerms => self.coordinator.serve_terms(&request),
                 Kind::QosDraw => boxed(|| self.coordinator.serve_draw(&request)).await,

@@ -131,10 +131,12 @@ impl Shard {
             rt.spawn(shard.clone().keep_marking());
             rt.spawn(shard.membership().clone().exit_on_down_notice(shard.ctx.bfs.clone()));
             rt.spawn(shard.membership().clone().find_moved_peers(shard.ctx.bfs.clone()));
+            rt.spawn(shard.membership().clone().finish_upgrade());
             rt.spawn(shard.membership().clone().report_blockers());
             rt.spawn(shard.membership().clone().watch_for_restore(shard.ctx.bfs.clone()));
             rt.spawn(super::activity::record(rt.clone(), Rc::downgrade(&shard)));
             rt.spawn(shard.tree_registry().resume_interrupted());
+            rt.spawn(shard.keep_registry().supervise());
             rt.spawn(shard.rule_registry().expire());
             rt.spawn(shard.clone().record_waits());
             shard.mark_devices_failed(resources.failed_devices);
@@ -260,6 +262,7 @@ impl Shard {
             device_changes: DeviceChanges::new(resources.blocks.clone()),
             failed_devices,
             additions: Default::default(),
+            keep_runners: Rc::default(),
             refuses_writes: Default::default(),
             partitions,
             files,

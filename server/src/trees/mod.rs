@@ -16,7 +16,7 @@ mod stages;
 
 use std::rc::Rc;
 
-use bb_cluster::{Command, Tree, TreeChange};
+use bb_cluster::{Command, Keep, Tree, TreeChange};
 use bb_context::authorize::effective_credentials;
 use bb_files::FileContext;
 use bb_membership::Membership;
@@ -122,6 +122,24 @@ impl TreeRegistry {
             }
         }
         Ok(reply)
+    }
+
+    /// Makes a kept directory a cached tree that ends with the keep, unless it is a tree already.
+    pub(crate) async fn start_for_keep(&self, keep: &Keep) -> Result<(), Failure> {
+        let tree = self.new_tree(&keep.user, &keep.path, TreeMode::Cached).await?;
+        let tree = Tree { is_for_keep: true, ..tree };
+        self.start(tree, "its owner keeps the directory").await.map(drop)
+    }
+
+    /// Completes the end of the tree that a keep had started. After a failure, the Raft leader does.
+    pub(crate) async fn finish_for_keep(&self, keep: &Keep) {
+        let annex = self.ctx.shared.annex();
+        let is_due = |tree: &&Tree| keep.has_started(tree) && tree.state() == TreeState::Ending;
+        if let Some(tree) = annex.trees.iter().find(is_due)
+            && let Err(failure) = self.advance(tree).await
+        {
+            tracing::debug!(tree = tree.label(), %failure, "cannot end the tree of a keep");
+        }
     }
 
     async fn start(&self, new: Tree, cause: &str) -> Result<Tree, Failure> {

@@ -18,6 +18,7 @@ pub struct JobStatistics {
     pub runtime: String,
     pub number_of_operations: Operations,
     pub bytes: Bytes,
+    pub read_from: Sources,
     pub steps: Vec<StepStatistics>,
     pub throttled: Vec<Wait>,
     pub partial: bool,
@@ -32,6 +33,7 @@ pub struct StepStatistics {
     pub runtime: String,
     pub number_of_operations: Operations,
     pub bytes: Bytes,
+    pub read_from: Sources,
 }
 
 #[derive(Serialize, Deserialize, Default)]
@@ -54,4 +56,11 @@ pub struct OperationCount {
 pub struct Bytes {
     pub read: u64,
     pub written: u64,
+}
+
+#[derive(Serialize, Deserialize, Default)]
+#[serde(default)]
+pub struct Sources {
+    pub buffer: u64,
+    pub backing: u64,
 }

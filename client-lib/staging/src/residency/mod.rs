@@ -5,9 +5,11 @@
 //! |---|---|
 //! | `visit` | finds the files, also while a job renames them |
 //! | `operation` | one operation on one file |
+//! | `fit` | whether a prestage fits in the buffer |
 //! | `publish` | the names of write-back trees |
 //! | `task` | the work on whole files, which most callers want |
 
+mod fit;
 pub mod operation;
 pub mod publish;
 mod task;

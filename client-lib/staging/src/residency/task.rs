@@ -1,5 +1,6 @@
 //! Runs one kind of operation on whole files, and counts the results.
 
+use super::fit::Fit;
 use super::operation::{Request, with_file};
 use super::publish::{self, Manner};
 use super::visit::{FILES_IN_FLIGHT, Interruption, Listed, Processed, Work};
@@ -15,7 +16,7 @@ use bb_proto::meta::{OperationState, Residency};
 use bb_runtime::boxed;
 use bb_runtime::sync::Semaphore;
 use futures_util::future::{LocalBoxFuture, OptionFuture, Shared};
-use futures_util::stream::{self, StreamExt};
+use futures_util::stream::{self, Stream, StreamExt};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::future::{pending, ready};
@@ -58,12 +59,16 @@ pub struct Task<'a> {
     pub force: Option<Winner>,
     /// Whether a prestage keeps the clean data that is already buffered.
     pub keep: bool,
+    /// Whether a prestage that does not fit is a failure. Otherwise it causes a warning.
+    pub must_fit: bool,
     /// Whether each operation is only started.
     pub no_wait: bool,
     /// Whether a root may be a directory.
     pub recursive: bool,
     /// Whether a purge of clean data also discards lost data, and counts the dirty data.
     pub examines_dirty: bool,
+    /// Whether a purge counts the kept files that it leaves.
+    pub counts_kept: bool,
     /// Whether the listener gets a meter.
     pub shows_progress: bool,
     /// Replaces the plain walk of a root, which follows no link below it.
@@ -93,6 +98,8 @@ pub struct Summary {
     pub lost_bytes: u64,
     /// The names that a purge has left in write-back trees.
     pub unpublished_names: u64,
+    /// The kept files whose clean data a purge has left.
+    pub kept_files: u64,
 }
 
 impl Task<'_> {
@@ -101,10 +108,12 @@ impl Task<'_> {
         Self {
             residency,
             force: None,
-            keep: false,
+            keep: true,
+            must_fit: true,
             no_wait: false,
             recursive: true,
             examines_dirty: false,
+            counts_kept: false,
             shows_progress: false,
             walker: None,
             watcher: None,
@@ -132,6 +141,7 @@ impl Task<'_> {
             }
             job.pages.finish().await;
             job.meter.finish();
+            Box::pin(job.check_fit(roots)).await;
             let mut summary = job.summary.take();
             if self.examines_dirty {
                 summary.unpublished_names = publish::count(session, roots).await;
@@ -163,6 +173,8 @@ struct Job<'a, 't> {
     summary: RefCell<Summary>,
     large_files: Semaphore,
     pages: PageFiller,
+    /// Present for a prestage.
+    fit: Option<Fit<'a>>,
 }
 
 impl Work for Job<'_, '_> {
@@ -206,6 +218,10 @@ impl Work for Job<'_, '_> {
                 self.meter.set_files(summary.files);
             }
             Ok(None) => {}
+            // The end of the prestage reports all of these in one message.
+            Err(error)
+                if self.fit.as_ref().is_some_and(Fit::is_short)
+                    && error.errno() == Some(libc::ENOSPC) => {}
             Err(error) => self.fail(error),
         }
     }
@@ -235,7 +251,28 @@ impl<'a, 't> Job<'a, 't> {
             summary: RefCell::default(),
             large_files: Semaphore::new(FILES_IN_FLIGHT as u64),
             pages: session.client.page_filler(),
+            fit: (task.residency == Residency::Prestage).then(|| Fit::new(&session.client)),
         }
+    }
+
+    /// Reports a prestage whose files are not all in the buffer.
+    async fn check_fit(&self, roots: &[Vec<u8>]) {
+        let Some(fit) = &self.fit else { return };
+        let checked = self.unless_interrupted(fit.check_loaded(self.paths(roots))).await;
+        let Some(shortfall) = checked.unwrap_or_else(|_| fit.check_started()) else { return };
+        if self.task.must_fit {
+            self.fail(shortfall);
+        } else {
+            events::warning(format_args!(
+                "{shortfall}; the rest will be read from the backing file system"
+            ));
+        }
+    }
+
+    /// The files of the task. The operation itself reports the failures of the walk.
+    fn paths(&self, roots: &[Vec<u8>]) -> impl Stream<Item = Vec<u8>> {
+        let found = stream::iter(roots).flat_map(|root| tree::files_of(self.walk(root, false)));
+        found.filter_map(|path| ready(path.ok()))
     }
 
     /// Measuring costs a walk and three requests per file, which only a visible bar justifies.
@@ -243,10 +280,7 @@ impl<'a, 't> Job<'a, 't> {
         if !self.task.shows_progress || !events::listener().shows_progress() {
             return;
         }
-        // The operation itself reports the failures.
-        let paths = stream::iter(roots)
-            .flat_map(|root| tree::files_of(self.walk(root, false)))
-            .filter_map(|path| ready(path.ok()));
+        let paths = self.paths(roots);
         if self.task.no_wait || matches!(self.task.residency, Residency::Pin | Residency::Unpin) {
             return self.total.set(Some(Total::Files(paths.count().await as u64)));
         }
@@ -293,8 +327,14 @@ impl<'a, 't> Job<'a, 't> {
             {
                 self.pages.add(path).await;
             }
-            if self.task.examines_dirty {
-                self.examine_dirty(file, path).await?;
+            if self.task.examines_dirty || self.task.counts_kept {
+                // The purge has succeeded, so a failure of this query does not count.
+                let state = file.fragment_statistics().await.unwrap_or_default();
+                let held = state.bytes.unwrap_or_default();
+                self.summary.borrow_mut().kept_files += u64::from(state.kept && held.clean > 0);
+                if self.task.examines_dirty {
+                    self.examine_dirty(file, path, held.dirty + held.pending).await?;
+                }
             }
             Ok(Processed { inode: file.inode_number(), bytes })
         })
@@ -325,16 +365,22 @@ impl<'a, 't> Job<'a, 't> {
             return Ok(0);
         }
         let request = Request { force, keep, ..Request::new(residency) };
-        let bytes = request.run(file, self.interruption(), on_progress).await?;
+        if self.fit.as_ref().is_some_and(|fit| !fit.admit(file.size_hint())) {
+            return Err(Error::from_errno(libc::ENOSPC));
+        }
+        let result = request.run(file, self.interruption(), on_progress).await;
+        match (&self.fit, &result) {
+            (Some(fit), Ok(bytes)) => fit.note_loaded(path, *bytes),
+            (Some(fit), Err(error)) if error.errno() == libc::ENOSPC => fit.note_full(),
+            _ => {}
+        }
+        let bytes = result?;
         tell(if no_wait { Step::Started } else { Step::Done(bytes) });
         Ok(bytes)
     }
 
-    /// Counts the dirty data that a purge has left, and discards the part of it that is lost. The
-    /// purge has succeeded, so a failure of a query does not count.
-    async fn examine_dirty(&self, file: &File, path: &[u8]) -> Result<()> {
-        let held = file.fragment_statistics().await.ok().and_then(|state| state.bytes);
-        let unsynced = held.map_or(0, |held| held.dirty + held.pending);
+    /// Counts the `unsynced` bytes that a purge has left, and discards the part of them that is lost.
+    async fn examine_dirty(&self, file: &File, path: &[u8], unsynced: u64) -> Result<()> {
         let mut lost = 0;
         if unsynced > 0 && run_to_end(file, Residency::CountLost).await.unwrap_or(0) > 0 {
             let purge = async |file: &File| run_to_end(file, Residency::PurgeLost).await;

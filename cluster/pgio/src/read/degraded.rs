@@ -26,6 +26,13 @@ pub struct ReadOptions {
     /// partition has confirmed the descriptor. Until then the fragment map may be stale (invariant
     /// 4, block identity).
     pub stale_is_missing: bool,
+    /// Fail at once if too few members reply, instead of waiting for them.
+    pub is_optional: bool,
+}
+
+impl ReadOptions {
+    /// For a caller that can do without the data, or has another source of it.
+    pub const OPTIONAL: Self = Self { stale_is_missing: false, is_optional: true };
 }
 
 /// The problems that a successful read encountered.
@@ -140,7 +147,7 @@ impl PgIo {
             match (answer, lost) {
                 (HomeAnswer::Unchanged, Some(error)) => return Err(error),
                 (HomeAnswer::Moved(new), _) => moved = Some(new),
-                _ if self.rt.now() >= deadline => break,
+                _ if options.is_optional || self.rt.now() >= deadline => break,
                 _ => {
                     moved = members;
                     self.view.obstructed(deadline, crate::Obstacle::TooFewReplies);

@@ -159,7 +159,7 @@ fn missing_block_is_stale_until_home_confirms_descriptor() {
         w.members.blocks.borrow_mut().remove(&(devices(&d)[0], pg(1), 0));
         assert!(matches!(w.read(&d, 0, 9_000).await, Err(ReadError::Stale)));
         let mut out = vec![0; 9_000];
-        let confirmed = ReadOptions { stale_is_missing: true };
+        let confirmed = ReadOptions { stale_is_missing: true, is_optional: false };
         let report = w.io.read(&Capability::default(), &d, 0, &mut out, confirmed).await;
         assert_eq!(report.expect("reads").reconstructed, 1);
         assert!(out == contents);

@@ -268,6 +268,9 @@ pub struct Answer {
     /// The caller's lookups of other names in the directory, as far as the server has cached them.
     #[prost(message, repeated, tag = "12")]
     pub page: Vec<NamedAnswer>,
+    /// True if the server has read the payload from the backing file system for this query.
+    #[prost(bool, tag = "13")]
+    pub is_read_through: bool,
 }
 
 impl Answer {

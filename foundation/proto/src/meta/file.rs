@@ -87,6 +87,9 @@ pub struct FileTimes {
     /// The new modification time, if it changes.
     #[prost(message, optional, tag = "4")]
     pub mtime: Option<NewTime>,
+    /// See [`FileRenamed::before`].
+    #[prost(message, optional, tag = "5")]
+    pub before: Option<FormerCtime>,
 }
 
 /// Sent with the open of a small file, so that reading it takes fewer requests or none.
@@ -234,6 +237,20 @@ pub struct FileRenamed {
     /// The rename has replaced another file.
     #[prost(bool, tag = "3")]
     pub has_replaced: bool,
+    /// The file before a change that has left its contents alone.
+    #[prost(message, optional, tag = "4")]
+    pub before: Option<FormerCtime>,
+}
+
+/// A file's ctime on the backing file system, before a server changed its names or attributes.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct FormerCtime {
+    /// In ns since 1970.
+    #[prost(int64, tag = "1")]
+    pub ctime_ns: i64,
+    /// A tick before it was read.
+    #[prost(uint64, tag = "2")]
+    pub tick: u64,
 }
 
 /// Closes a file, raises its size, or makes its name durable.
@@ -263,6 +280,9 @@ pub struct FileSize {
     /// For a close: the id of a holder whose claims end with it, or 0.
     #[prost(fixed64, tag = "8")]
     pub ends_holder: u64,
+    /// For a close: the bytes that were read through the open, if any were.
+    #[prost(message, optional, tag = "9")]
+    pub reads: Option<crate::engine::ReadBytes>,
 }
 
 /// State of a file.
@@ -326,6 +346,9 @@ pub struct FileState {
     /// still refers to the file.
     #[prost(bool, tag = "25")]
     pub may_be_deleted: bool,
+    /// True if the file is in a kept directory, so that no purge drops its clean data.
+    #[prost(bool, tag = "26")]
+    pub kept: bool,
 }
 
 /// The reply to `RegionSlices`.

@@ -230,11 +230,8 @@ pub enum ClusterCommand {
     /// Exit status: 0 if no server replies any more, 1 if the command is refused or a server still
     /// runs after 30 s.
     Stop(super::stop::StopArgs),
-    /// Show or change the directories with auto-prestage.
-    ///
-    /// When a program reads a file below such a directory from the backing file system, the region
-    /// that it missed is prestaged in the background. A change applies to files that are opened
-    /// afterwards. With munge, a change needs root or the administrators' group.
+    /// Replaced by the setting read-cache
+    #[command(hide = true)]
     AutoPrestage(super::auto_prestage::AutoPrestageArgs),
     /// Allow or forbid new cached and write-back trees.
     ///

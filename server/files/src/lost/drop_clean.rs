@@ -1,22 +1,27 @@
 //! Drops the clean fragments of lost groups. Home finds the groups, and tells each partition that
 //! may hold fragments of them. It repeats that for as long as a lost group lives, so it needs no
 //! record of the replies.
+//!
+//! A prestaged group has no parity, so it counts as lost when its node is overdue. A pinned or kept
+//! file is prestaged again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_cluster::{ClusterMap, DeviceState};
-use bb_partition::redundancy::is_lost;
+use bb_cluster::{ClusterMap, DeviceState, NodeState};
+use bb_partition::redundancy::{Devices, is_lost, lacks_parity};
 use bb_partition::region::fragment_map::PgRef;
-use bb_partition::region::mutation::{LostAction, Range, RegionMutation};
+use bb_partition::region::mutation::{LostAction, Range, RegionId, RegionMutation};
 use bb_partition::{Mutation, Partition, PartitionState};
+use bb_proto::engine::{AutoOperation, AutoReply};
 use bb_proto::lost::Groups;
-use bb_proto::meta::Done;
+use bb_proto::meta::{Done, Residency};
 use bb_proto::{Failure, Fid, Kind, PartitionId, PgId};
 use futures_util::stream::{self, StreamExt};
 
 use super::{GROUPS_MAX, IN_FLIGHT_MAX, LostService, POLL_INTERVAL, call, submit_all};
+use crate::FileContext;
 
 /// Interval between passes while nothing changes. A sync that read its data just before the failure
 /// makes fragments clean after the first pass.
@@ -49,7 +54,10 @@ impl LostService {
             }
             seen = current;
             let mut is_complete = true;
-            if corrupt > 0 || map.devices.iter().any(|d| d.state() == DeviceState::Failed) {
+            if corrupt > 0
+                || map.devices.iter().any(|d| d.state() == DeviceState::Failed)
+                || map.nodes.iter().any(|node| node.state() == NodeState::Down)
+            {
                 for partition in self.host.partitions() {
                     is_complete &= self.notify_holders(&map, &partition).await;
                 }
@@ -66,9 +74,11 @@ impl LostService {
                 .inspect_err(|failure| tracing::debug!(%to, %failure, "cannot drop clean data"))
                 .is_ok()
         };
+        let shared = &self.ctx.shared;
+        let devices = Devices::of(map, shared.annex().domains(), shared.tick());
         let (mut from, mut is_complete) = (Some(0), true);
         while let Some(first) = from.filter(|_| home.serves()) {
-            let (holders, next) = lost_groups(map, &home.state(), first);
+            let (holders, next) = lost_groups(map, &devices, &home.state(), first);
             let mut replies = stream::iter(holders).map(&notify).buffer_unordered(IN_FLIGHT_MAX);
             while let Some(is_done) = replies.next().await {
                 is_complete &= is_done;
@@ -81,12 +91,19 @@ impl LostService {
 }
 
 /// The lost groups in the batch at table index `first`, and the index of the next batch.
-fn lost_groups(map: &ClusterMap, state: &PartitionState, first: u32) -> (Holders, Option<u32>) {
+fn lost_groups(
+    map: &ClusterMap,
+    devices: &Devices,
+    state: &PartitionState,
+    first: u32,
+) -> (Holders, Option<u32>) {
     let (mut holders, end) = (Holders::new(), first.saturating_add(BATCH_GROUPS));
     for pg in state.pgs.in_range(first..end) {
         let id = pg.descriptor.pg;
         let Some(home) = pg.home.as_ref().filter(|home| !home.dead) else { continue };
-        if !is_lost(map, &pg.descriptor, state.pgs.corrupt_members(id)) {
+        let is_overdue = lacks_parity(map, &pg.descriptor)
+            && devices.group(&pg.descriptor, 0).is_some_and(|group| group.is_overdue());
+        if !is_overdue && !is_lost(map, &pg.descriptor, state.pgs.corrupt_members(id)) {
             continue;
         }
         let others = home.participants.iter().filter(|p| !p.released).map(|p| p.partition);
@@ -98,19 +115,47 @@ fn lost_groups(map: &ClusterMap, state: &PartitionState, first: u32) -> (Holders
 }
 
 /// Handles `DropClean`.
-pub(super) async fn serve(partition: &Rc<Partition>, groups: &Groups) -> Result<(), Failure> {
+pub(super) async fn serve(
+    ctx: &FileContext,
+    partition: &Rc<Partition>,
+    groups: &Groups,
+) -> Result<(), Failure> {
     let pgs = groups.pgs.iter().map(|pg| PgId::from(*pg));
     let drops = drops(&partition.state(), pgs, LostAction::DropClean);
-    let regions = drops.len();
+    let region_of = |mutation: &Mutation| match mutation {
+        Mutation::Region(RegionMutation::DropLost { id, .. }) => Some(*id),
+        _ => None,
+    };
+    let regions: Vec<RegionId> = drops.iter().filter_map(region_of).collect();
     submit_all(partition, partition.tenure(), drops).await?;
-    if regions > 0 {
+    if !regions.is_empty() {
         tracing::info!(
             partition = partition.id().0,
-            regions,
+            regions = regions.len(),
             "dropped the clean data of lost parity groups; reads use the backing file system"
         );
+        ctx.rt.spawn(reload_pinned(ctx.clone(), regions));
     }
     Ok(())
+}
+
+/// Has the primary of each region's file prestage the region, if the file is pinned or kept.
+async fn reload_pinned(ctx: FileContext, regions: Vec<RegionId>) {
+    for RegionId { fid, region } in regions {
+        let request = AutoOperation {
+            fid: fid.into(),
+            region: region.0,
+            residency: Residency::Prestage.into(),
+            only_if_pinned: true,
+            ..AutoOperation::default()
+        };
+        if ctx.shared.annex().has_format_23()
+            && let Err(failure) =
+                ctx.call_file::<_, AutoReply>(Kind::AutoOperation, fid, &request).await
+        {
+            tracing::warn!(%fid, %failure, "cannot prestage a file again after a loss");
+        }
+    }
 }
 
 /// The mutations that apply `action` to some groups, one for each region that it would change.

@@ -130,7 +130,7 @@ impl LostService {
                     &decode(body)?,
                 )),
                 Kind::DropClean => {
-                    drop_clean::serve(&partition, &decode(body)?).await?;
+                    drop_clean::serve(&self.ctx, &partition, &decode(body)?).await?;
                     encode(&Done {})
                 }
                 Kind::FilePaths => encode(&self.paths(&partition, &decode(body)?).await),

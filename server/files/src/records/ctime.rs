@@ -6,6 +6,9 @@
 //!
 //! During the sync, the ctime on the BFS reveals no other change. A digest of the file's status
 //! shows most of them, and the namespace service reports the rest.
+//!
+//! After the eviction of the record, the primary remembers the kept ctime in a bounded table. A
+//! purge would otherwise change the ctime, and git would take the file for modified.
 
 use std::rc::Rc;
 
@@ -13,11 +16,22 @@ use bb_erasure::crc32c;
 use bb_partition::Partition;
 use bb_partition::file::record::{recorded_mtime, reported_mtime};
 use bb_partition::file::{FileChange, FileRecord};
-use bb_proto::meta::{Attributes, BfsStatus};
+use bb_proto::meta::{Attributes, BfsStatus, FormerCtime};
 use bb_proto::{Failure, Fid};
 
 use super::Records;
 use crate::context::{FileContext, to_failure};
+
+/// A shard remembers at least this many kept ctimes of evicted records. It takes up to 20 MiB.
+const RETIRED_CTIMES: usize = 1 << 17;
+
+/// The kept ctime of an evicted record.
+#[derive(Clone, Copy)]
+pub(super) struct RetiredCtime {
+    /// The status for which it applies.
+    status: BfsStatus,
+    ctime_ns: i64,
+}
 
 /// The status in a file's attributes on the BFS.
 pub fn status_of(found: &Attributes) -> BfsStatus {
@@ -78,7 +92,12 @@ impl Records {
         let seen = seen?;
         {
             let state = partition.state();
-            let record = state.files.get(fid)?;
+            let has_times =
+                |record: &&FileRecord| record.kept_ctime_ns != 0 || record.mtime_ns != 0;
+            let Some(record) = state.files.get(fid).filter(has_times) else {
+                let retired = self.retired_ctimes.borrow().get(&fid).copied()?;
+                return (retired.status == seen).then_some(retired.ctime_ns);
+            };
             if !is_in_doubt(record, seen) {
                 return kept(record, seen);
             }
@@ -92,13 +111,24 @@ impl Records {
         Some(kept(&self.record(partition, fid)?, status).unwrap_or(status.ctime_ns))
     }
 
-    /// Handles the report of a change that the digest does not show.
+    /// Remembers the kept ctime of a record that is being evicted.
+    pub(crate) fn retire_ctime(&self, fid: Fid, record: &FileRecord) {
+        if record.kept_ctime_ns != 0 {
+            let status = BfsStatus { ctime_ns: record.clean_ctime_ns, digest: record.kept_digest };
+            let retired = RetiredCtime { status, ctime_ns: record.kept_ctime_ns };
+            self.retired_ctimes.borrow_mut().insert(fid, retired, RETIRED_CTIMES);
+        }
+    }
+
+    /// Handles the report of a change of names or attributes, which the digest may not show.
     pub(crate) async fn status_changed(
         &self,
         partition: &Rc<Partition>,
         fid: Fid,
+        before: Option<FormerCtime>,
     ) -> Result<(), Failure> {
         let _lock = self.locks.lock(fid).await;
+        self.accept_own_change(partition, fid, before).await?;
         self.advance_ctime(partition, fid).await
     }
 
@@ -109,6 +139,7 @@ impl Records {
         fid: Fid,
     ) -> Result<(), Failure> {
         assert!(self.locks.is_locked(fid), "a change of the kept ctime needs the file lock");
+        self.retired_ctimes.borrow_mut().remove(&fid);
         let tenure = partition.tenure();
         let may_hide =
             |record: &FileRecord| record.kept_ctime_ns != 0 || record.rare().sync.is_some();
@@ -122,7 +153,7 @@ impl Records {
         self.change_within(partition, tenure, fid, change).await.map(drop)
     }
 
-    async fn stat_on_bfs(&self, record: &FileRecord) -> Result<Attributes, Failure> {
+    pub(super) async fn stat_on_bfs(&self, record: &FileRecord) -> Result<Attributes, Failure> {
         let bfs_handle = self.bfs_handle(&record.key);
         let found = self.ctx.retry_if_stale(|| self.ctx.bfs.stat(&bfs_handle)).await;
         found.map_err(|error| to_failure(&error))

@@ -11,6 +11,7 @@
 //! | `limits` | refusing sizes and truncates that the backing file system would not accept |
 //! | `times` | setting times on the backing file system and in the record |
 //! | `ctime` | hiding the changes that a sync makes to the ctime |
+//! | `own_changes` | keeping clean data after a change of names or attributes |
 //! | `owners` | recording the user who may recover a file's data |
 //! | `payers` | the user and the directory of a file, for the QoS rules |
 //! | `identify` | completing the records that an abandoned partition has restored |
@@ -19,6 +20,7 @@
 pub mod ctime;
 pub mod identify;
 mod limits;
+mod own_changes;
 pub mod owners;
 mod payers;
 pub mod quarantine;
@@ -29,8 +31,10 @@ mod times;
 mod truncate;
 mod unreported_size;
 
+use std::cell::RefCell;
 use std::rc::Rc;
 
+use bb_context::generations::Generations;
 use bb_partition::file::record::{FileRecord, HandleKey, PATH_BYTES_MAX};
 use bb_partition::file::{FileChange, FileMutation, FileOutcome, FileRejection};
 use bb_partition::handlers::single_flight::SingleFlight;
@@ -49,6 +53,7 @@ pub struct Records {
     locks: FileLocks,
     /// The registrations of regions that are being logged.
     registrations: SingleFlight,
+    retired_ctimes: RefCell<Generations<Fid, ctime::RetiredCtime>>,
 }
 
 impl Records {
@@ -58,6 +63,7 @@ impl Records {
             opens,
             locks: FileLocks::default(),
             registrations: SingleFlight::default(),
+            retired_ctimes: RefCell::default(),
         })
     }
 
@@ -100,6 +106,7 @@ impl Records {
             known: true,
             bytes: None,
             pinned: record.rare().pinned,
+            kept: record.is_kept(),
             conflict: record.rare().conflict,
             region_log2: u32::from(record.region_log2),
             runs: record.whole_runs(),

@@ -82,6 +82,9 @@ impl Records {
             let stamp = BfsStamp { size: record.stamp.size, mtime_ns: found.mtime_ns };
             self.change_within(partition, tenure, fid, FileChange::SetStamp { stamp }).await?;
         }
+        // A direct write right after a change to the present time would leave the same mtime.
+        let before = request.before.filter(|_| self.ctx.is_settled(found.mtime_ns));
+        self.accept_own_change(partition, fid, before).await?;
         self.advance_ctime(partition, fid).await
     }
 }

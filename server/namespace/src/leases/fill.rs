@@ -139,7 +139,7 @@ impl Filler {
         wanted: Wanted,
     ) -> Filled {
         if size != open.size || size > CONTENTS_BYTES_MAX {
-            self.reader.close(open);
+            self.reader.close(open, false);
             return if size == open.size { without_contents(found, wanted) } else { declined() };
         }
         found.places =
@@ -153,7 +153,7 @@ impl Filler {
         if needs_payload {
             return self.with_contents(open, size, found).await;
         }
-        self.reader.close(open);
+        self.reader.close(open, found.known_places().is_some());
         (Answer { capability: Some(open.capability.clone()), ..found }, Rc::default())
     }
 

@@ -252,7 +252,7 @@ impl Queries {
         if !answer.keys.is_empty() {
             self.store(&key, &filled, is_contents);
         }
-        Ok(filled)
+        Ok(with_source(filled))
     }
 
     fn cached(&self, follower: &Follower, key: &Rc<Key>, query: &Query) -> Option<Filled> {
@@ -322,7 +322,7 @@ impl Queries {
         date(&mut filled.0);
         filled.0.page.iter_mut().for_each(|named| date(&mut named.answer));
         limit_page(&mut filled.0.page);
-        Ok(filled)
+        Ok(with_source(filled))
     }
 
     /// Learns which holds have ended, and has the owner check `directory` for direct changes. Returns
@@ -387,6 +387,13 @@ impl Queries {
         }
         Ok(reply)
     }
+}
+
+/// Marks a new answer whose payload the buffer lacked. Its cached copy stays unmarked, because a
+/// later query does not reach the backing file system.
+fn with_source((answer, payload): Filled) -> Filled {
+    let is_read_through = !payload.is_empty() && answer.places.as_ref().is_some_and(Vec::is_empty);
+    (Answer { is_read_through, ..answer }, payload)
 }
 
 /// The query's directory, and whether it is an ancestor. `None` if the query leaves the path to the

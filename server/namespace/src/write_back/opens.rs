@@ -304,7 +304,6 @@ impl InTree<'_> {
             path: None,
         };
         let granted = self.access.grant(self.request, &op, &mut found).await?;
-        let granted = self.access.with_auto_prestage(granted, &op.path, &found.bfs_handle).await;
         let rights = granted.after_exchange();
         let opening = self.opening(number, rights, deferred.filter(|_| existing.is_none()));
         let opening = Opening {

@@ -416,7 +416,8 @@ impl InTree<'_> {
             return Ok(reply);
         }
         let (bfs_handle, credentials) = (view.handle(committed.result), caller.clone());
-        let times = FileTimes { bfs_handle, credentials, atime: op.atime, mtime: op.mtime };
+        let times =
+            FileTimes { bfs_handle, credentials, atime: op.atime, mtime: op.mtime, before: None };
         let ctx = &self.access.ctx;
         let set = async {
             ctx.call_file::<_, Done>(Kind::FileTimes, view.fid(committed.result), &times).await?;

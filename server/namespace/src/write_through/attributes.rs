@@ -4,12 +4,13 @@ use bb_bfs::anchor::anchored;
 use bb_bfs::{FoundFile, XattrCall};
 use bb_files::fid_of;
 use bb_proto::meta::{
-    Attributes, Done, FileRenamed, FileTimes, FoundEntry, Namespace as Request, NamespaceReply,
+    Attributes, Done, FileTimes, FormerCtime, FoundEntry, Namespace as Request, NamespaceReply,
     NewTime, OpSetAttributes, OpXattr,
 };
 use bb_proto::{Code, Failure, Kind};
 
 use super::WriteThrough;
+use super::status_changes::former_ctime;
 use crate::access::is_regular;
 
 impl WriteThrough {
@@ -32,6 +33,7 @@ impl WriteThrough {
     ) -> Result<NamespaceReply, Failure> {
         let (bfs, caller) = (&self.ctx.bfs, &request.credentials);
         let path = anchored(&found.bfs_handle, b"");
+        let before = former_ctime(found, self.ctx.shared.tick());
         if op.uid.is_some() || op.gid.is_some() {
             self.access.check_result(bfs.chown(caller, &path, op.uid, op.gid).await).await?;
         }
@@ -45,13 +47,11 @@ impl WriteThrough {
         let mode = op.mode.map(|mode| mode & 0o7777);
         let fields = [(op.uid, old.uid), (op.gid, old.gid), (mode, old.mode & 0o7777)];
         // The lookup below reveals a new value to the file's partition, but not a repeated one.
-        if fields.iter().any(|(new, _)| new.is_some())
-            && fields.iter().all(|(new, old)| new.is_none_or(|new| new == *old))
-        {
-            self.report_status_change(found).await;
-        }
+        let is_repeated = fields.iter().all(|(new, old)| new.is_none_or(|new| new == *old));
         if op.atime.is_some() || op.mtime.is_some() {
-            self.set_times(request, found, [op.atime, op.mtime]).await?;
+            self.set_times(request, found, [op.atime, op.mtime], before).await?;
+        } else if fields.iter().any(|(new, _)| new.is_some()) && (is_repeated || before.is_some()) {
+            self.report_status_change(found, before).await;
         }
         let entry = match self.lookup(request, &path, true).await {
             // The change has taken effect. A retry would apply it to the name's next file too.
@@ -92,26 +92,17 @@ impl WriteThrough {
         request: &Request,
         found: &FoundFile,
         [atime, mtime]: [Option<NewTime>; 2],
+        before: Option<FormerCtime>,
     ) -> Result<(), Failure> {
         let (bfs_handle, credentials) = (found.bfs_handle.clone(), request.credentials.clone());
-        let message = FileTimes { bfs_handle, credentials, atime, mtime };
+        let message = FileTimes { bfs_handle, credentials, atime, mtime, before };
         if is_regular(&found.attributes) && mtime.is_some() {
             let fid = fid_of(&found.bfs_handle);
             return self.ctx.call_file::<_, Done>(Kind::FileTimes, fid, &message).await.map(drop);
         }
         self.ctx.set_times_on_bfs(&message).await?;
-        self.report_status_change(found).await;
+        self.report_status_change(found, before).await;
         Ok(())
-    }
-
-    /// Keeps a concurrent sync from hiding a change of the ctime. The change has taken effect, so a
-    /// failure is not the caller's.
-    async fn report_status_change(&self, found: &FoundFile) {
-        if is_regular(&found.attributes) {
-            let fid = fid_of(&found.bfs_handle);
-            let message = FileRenamed { fid: fid.into(), path: Vec::new(), has_replaced: false };
-            let _ = self.ctx.call_file::<_, Done>(Kind::FileRenamed, fid, &message).await;
-        }
     }
 
     pub(super) async fn xattr(
@@ -122,9 +113,14 @@ impl WriteThrough {
     ) -> Result<NamespaceReply, Failure> {
         let (bfs, caller) = (&self.ctx.bfs, &request.credentials);
         let is_change = matches!(call, XattrCall::Set { .. } | XattrCall::Remove { .. });
+        let tick = self.ctx.shared.tick();
+        let mut changed = None;
+        if is_change {
+            changed = bfs.lookup(caller, &op.path, op.no_follow).await.ok();
+        }
         let bytes = self.check_path(bfs.xattr(caller, &op.path, op.no_follow, call).await).await?;
-        if is_change && let Ok(found) = bfs.lookup(caller, &op.path, op.no_follow).await {
-            self.report_status_change(&found).await;
+        if let Some(found) = changed {
+            self.report_status_change(&found, former_ctime(&found, tick)).await;
         }
         Ok(NamespaceReply { bytes, ..Default::default() })
     }

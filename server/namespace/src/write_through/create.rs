@@ -155,7 +155,6 @@ impl WriteThrough {
             return Ok(self.reply_with_entry(request, &found, found.attributes));
         }
         let granted = self.access.grant(request, op, &mut found).await?;
-        let granted = self.access.with_auto_prestage(granted, &op.path, &found.bfs_handle).await;
         let mut attributes = self.visible_attributes(&found).await?;
         // The file's partition is not told of an exchange, so it counts the open as a writer.
         let rights = granted.after_exchange();

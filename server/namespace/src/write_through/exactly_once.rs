@@ -113,6 +113,13 @@ impl WriteThrough {
             }
             _ => {}
         }
+        self.relinked.begin(
+            op_id,
+            &request,
+            source.as_ref(),
+            victim.as_ref(),
+            self.ctx.shared.tick(),
+        );
         let intent = NamespaceIntent {
             process: self.ctx.process(),
             at_ns: self.ctx.rt.wall().0,
@@ -307,6 +314,10 @@ impl WriteThrough {
     ) -> Result<NamespaceReply, Failure> {
         let removed = executed.as_ref().map_or(Removed::Nothing, |(_, removed)| *removed);
         let result = executed.map(|(reply, _)| reply);
+        let relinked = self.relinked.end(op_id);
+        if result.is_ok() {
+            self.report_relinked(relinked).await;
+        }
         let Some(stored_reply) = final_reply(&result) else { return result };
         let intent = {
             let state = partition.state();

@@ -2,7 +2,7 @@
 //! harmless.
 
 use bb_bfs::anchor::anchored;
-use bb_bfs::{BfsError, DirPage, FoundFile, XattrCall};
+use bb_bfs::{BfsError, BfsFuture, DirPage, FoundFile, XattrCall};
 use bb_files::context::{hidden_name, to_failure};
 use bb_files::{fid_of, needs_barrier};
 use bb_proto::meta::{
@@ -13,6 +13,7 @@ use bb_proto::{Code, Failure, Rights};
 
 use super::WriteThrough;
 use super::recheck::FoundAt;
+use super::status_changes::former_ctime;
 use crate::access::{handle_without_rights, is_regular, unsupported_operation};
 
 /// Sets a link count that comes from a `later` call, together with the permissions of that moment.
@@ -123,26 +124,42 @@ impl WriteThrough {
         request: &Request,
     ) -> Result<NamespaceReply, Failure> {
         let (bfs, caller) = (&self.ctx.bfs, &request.credentials);
-        let done = match &request.op {
-            Some(NamespaceOp::Open(op)) => return self.open(request, op).await,
-            Some(NamespaceOp::Truncate(op)) => return self.truncate(request, op).await,
-            Some(NamespaceOp::Utimens(op)) => return self.utimens(request, op).await,
-            Some(NamespaceOp::BeginWrite(proof)) => {
-                return self.access.begin_write(request, proof).await;
+        match &request.op {
+            Some(NamespaceOp::Open(op)) => self.open(request, op).await,
+            Some(NamespaceOp::Truncate(op)) => self.truncate(request, op).await,
+            Some(NamespaceOp::Utimens(op)) => self.utimens(request, op).await,
+            Some(NamespaceOp::BeginWrite(proof)) => self.access.begin_write(request, proof).await,
+            Some(NamespaceOp::SetAttributes(op)) => self.set_attributes(request, op).await,
+            Some(NamespaceOp::SetXattr(op)) => self.set_xattr(request, op).await,
+            Some(NamespaceOp::RemoveXattr(op)) => self.remove_xattr(request, op).await,
+            Some(NamespaceOp::Chmod(OpMode { path, mode, .. })) => {
+                self.change_permissions(request, path, || bfs.chmod(caller, path, *mode)).await
             }
-            Some(NamespaceOp::SetAttributes(op)) => return self.set_attributes(request, op).await,
-            Some(NamespaceOp::SetXattr(op)) => return self.set_xattr(request, op).await,
-            Some(NamespaceOp::RemoveXattr(op)) => return self.remove_xattr(request, op).await,
-            Some(NamespaceOp::Chmod(op)) => bfs.chmod(caller, &op.path, op.mode).await,
-            Some(NamespaceOp::Chown(op)) => bfs.chown(caller, &op.path, op.uid, op.gid).await,
-            _ => return Err(unsupported_operation()),
-        };
-        self.check_path(done).await?;
+            Some(NamespaceOp::Chown(OpChown { path, uid, gid, .. })) => {
+                let chown = || bfs.chown(caller, path, *uid, *gid);
+                self.change_permissions(request, path, chown).await
+            }
+            _ => Err(unsupported_operation()),
+        }
+    }
+
+    async fn change_permissions(
+        &self,
+        request: &Request,
+        path: &[u8],
+        call: impl FnOnce() -> BfsFuture<()>,
+    ) -> Result<NamespaceReply, Failure> {
+        let lookup = || self.ctx.bfs.lookup(&request.credentials, path, false);
+        let tick = self.ctx.shared.tick();
+        let earlier = lookup().await;
+        self.check_path(call().await).await?;
+        if let Ok(earlier) = earlier
+            && let before @ Some(_) = former_ctime(&earlier, tick)
+        {
+            self.report_status_change(&earlier, before).await;
+        }
         // The check tells the file's partition who may now recover the file's data.
-        if let Some(
-            NamespaceOp::Chmod(OpMode { path, .. }) | NamespaceOp::Chown(OpChown { path, .. }),
-        ) = &request.op
-            && let Ok(found) = bfs.lookup(caller, path, false).await
+        if let Ok(found) = lookup().await
             && is_regular(&found.attributes)
         {
             let _ = self.check_file(request, &found.bfs_handle, &found.attributes, false).await;
@@ -281,7 +298,9 @@ impl WriteThrough {
         let found = self.ctx.bfs.lookup(&request.credentials, &op.path, false).await;
         let times = [op.atime_ns, op.mtime_ns].map(|ns| ns.map(|ns| NewTime { ns: Some(ns) }));
         let found = self.check_found(found).await?;
-        self.hold_if_directory(request, &found, self.set_times(request, &found, times)).await?;
+        let before = former_ctime(&found, self.ctx.shared.tick());
+        let set = self.set_times(request, &found, times, before);
+        self.hold_if_directory(request, &found, set).await?;
         Ok(NamespaceReply::default())
     }
 }

@@ -21,6 +21,7 @@
 //! | `directory_leases` | lookups that take leases, and the changes that wait for them |
 //! | `entries` | stat and lookup, of one name or many |
 //! | `attributes` | mode, owner, times and extended attributes |
+//! | `status_changes` | reporting changes of names and attributes to the partition of their file |
 //! | `links` | symbolic links, hard links and special files |
 //! | `create` | opens, and the blanket create intent |
 //! | `open_ahead` | a lookup that also opens its file |
@@ -52,6 +53,7 @@ mod recheck;
 mod removals;
 mod replacements;
 mod rotations;
+mod status_changes;
 mod temporary;
 
 use std::cell::Cell;
@@ -74,6 +76,7 @@ use self::listings::ListingCache;
 use self::pending_removals::PendingRemovals;
 use self::replacements::Replacements;
 use self::rotations::Rotations;
+use self::status_changes::RelinkedFiles;
 use crate::access::FileAccess;
 use crate::duplicates::{Duplicates, OperationId, is_retryable};
 use crate::hints::Hints;
@@ -87,6 +90,7 @@ pub(crate) struct WriteThrough {
     listings: ListingCache,
     replacements: Replacements,
     rotations: Rotations,
+    relinked: RelinkedFiles,
     /// The trees of the directories with recent changes, and the epoch of the annex.
     locations: Hints<Fid, (u64, Whereabouts)>,
     /// The epoch of the last map whose primaries all let files move between cached trees.
@@ -102,6 +106,7 @@ impl WriteThrough {
             listings: ListingCache::new(ctx.rt.clone()),
             replacements: Replacements::default(),
             rotations: Rotations::default(),
+            relinked: RelinkedFiles::default(),
             locations: Hints::default(),
             moves_known_at: Cell::new(0),
             ctx,

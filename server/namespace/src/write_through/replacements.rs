@@ -28,7 +28,7 @@ use crate::access::is_regular;
 use crate::duplicates::OperationId;
 
 /// A rename does not wait longer for the partitions of its files, which may be failing over.
-const REPORT_WAIT_MAX: std::time::Duration = std::time::Duration::from_millis(500);
+pub(super) const REPORT_WAIT_MAX: std::time::Duration = std::time::Duration::from_millis(500);
 /// An operation that a failover interrupts leaves its victim behind, so their number has a limit.
 const VICTIMS_MAX: usize = 4_096;
 const VACATED: Retention = Retention { time: REPLACEMENT_WAIT, min: 0, max: 4_096 };
@@ -154,7 +154,7 @@ impl WriteThrough {
             let fid = fid_of(&source);
             let path = this.absolute_path(&to, &source).await;
             let has_replaced = victim.is_some_and(|victim| victim.backing_size > 0);
-            let message = FileRenamed { fid: fid.into(), path, has_replaced };
+            let message = FileRenamed { fid: fid.into(), path, has_replaced, before: None };
             let reply = this.ctx.call_file::<_, FileState>(Kind::FileRenamed, fid, &message);
             let state = this.ctx.rt.timeout(REPORT_WAIT_MAX, reply).await.ok().and_then(Result::ok);
             let Some(victim) = victim.filter(|victim| victim.is_buffered) else { return };

@@ -222,6 +222,13 @@ pub enum FileChange {
     },
     /// Ends a retention early.
     Release,
+    /// Adds the file to a kept directory, or removes it from one. From format 23 on.
+    SetKept {
+        /// The id of the keep.
+        keep: u64,
+        /// Whether that keep contains the file.
+        is_kept: bool,
+    },
 }
 
 /// The reason why a change was rejected. The record is unchanged.
@@ -389,6 +396,10 @@ impl Encoded for FileMutation {
                 put_bytes(out, path);
             }
             FileChange::Release => put_u8(out, 37),
+            FileChange::SetKept { keep, is_kept } => {
+                put_flag(out, 38, *is_kept);
+                put_u64(out, *keep);
+            }
             FileChange::EvictWithRegions => put_u8(out, 22),
             FileChange::Restore { region_log2, epoch, end } => {
                 put_u8(out, 23);
@@ -491,6 +502,7 @@ impl Encoded for FileMutation {
                 path: take_path(reader)?,
             },
             37 => FileChange::Release,
+            38 => FileChange::SetKept { is_kept: take_bool(reader)?, keep: take_u64(reader)? },
             _ => return Err(DecodeError::Field("file change")),
         };
         Ok(Self { fid, change })

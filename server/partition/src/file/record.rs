@@ -128,13 +128,15 @@ pub struct RareFields {
     pub emptied: bool,
     /// Set when the file is replaced through the buffer.
     pub retention: Option<Box<Retention>>,
+    /// The ids of the kept directories that contain the file, in ascending order.
+    pub keeps: Vec<u64>,
 }
 
 /// A file record.
 ///
 /// It takes 152 bytes, plus 16 for the id, about 30 in the map, the handle, the runs and the
-/// path. If any field of [`RareFields`] is set, add 96 bytes, and 40 per recorded
-/// truncate or queued operation.
+/// path. If any field of [`RareFields`] is set, add its size, 40 bytes per recorded
+/// truncate or queued operation, and 8 per keep.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FileRecord {
     /// Identity.
@@ -191,6 +193,7 @@ impl FileRecord {
             queue: Vec::new(),
             emptied: false,
             retention: None,
+            keeps: Vec::new(),
         };
         self.rare.as_deref().unwrap_or(&NONE)
     }
@@ -229,6 +232,11 @@ impl FileRecord {
             && rare.sync.is_none()
             && rare.queue.iter().all(QueuedOperation::is_failure_note)
             && !(rare.pinned || rare.conflict || rare.hidden || rare.dropping)
+    }
+
+    /// Whether `bbctl keep` exempts the file's clean data from purges.
+    pub fn is_kept(&self) -> bool {
+        !self.rare().keeps.is_empty()
     }
 
     /// The size that applications see.
@@ -383,6 +391,7 @@ impl FileRecord {
             size_of::<RareFields>()
                 + rare.truncates.capacity() * size_of::<Truncate>()
                 + rare.queue.len() * size_of::<QueuedOperation>()
+                + size_of_val(&rare.keeps[..])
                 + rare.retention.as_deref().map_or(0, size_of_val)
         });
         let runs = self.runs.capacity() * size_of::<Run>();
@@ -496,6 +505,16 @@ impl Encoded for Retention {
     }
 }
 
+impl Encoded for u64 {
+    fn encode(&self, out: &mut Writer) {
+        put_u64(out, *self);
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        take_u64(reader)
+    }
+}
+
 impl Encoded for Run {
     fn encode(&self, out: &mut Writer) {
         put_u32(out, self.run);
@@ -523,12 +542,14 @@ const SYNCED: u8 = 128;
 const WAS_LOCKED: u8 = 128;
 /// The queued operations end the record. This flag is also in the byte of `region_log2`.
 const HAS_QUEUE: u8 = 64;
-/// The flags of the byte that precedes the sync session, the kept ctime, the owner and the retention.
+/// The flags of the byte that precedes the sync session, the kept ctime, the owner, the retention
+/// and the keeps.
 const HAS_SYNC: u8 = 1;
 const HAS_KEPT_CTIME: u8 = 2;
 const HAS_OWNER: u8 = 4;
 const HAS_RETENTION: u8 = 8;
 const EMPTIED: u8 = 16;
+const HAS_KEEPS: u8 = 32;
 
 /// Stands for the mtime 0 in a record, in which 0 means that the file has not been written.
 const EPOCH_MTIME_NS: i64 = i64::MIN + 1;
@@ -578,7 +599,8 @@ impl Encoded for FileRecord {
                 | bit(self.kept_ctime_ns != 0, HAS_KEPT_CTIME)
                 | bit(self.owner.is_some(), HAS_OWNER)
                 | bit(rare.retention.is_some(), HAS_RETENTION)
-                | bit(rare.emptied, EMPTIED),
+                | bit(rare.emptied, EMPTIED)
+                | bit(self.is_kept(), HAS_KEEPS),
         );
         if let Some(sync) = rare.sync {
             sync.encode(out);
@@ -592,6 +614,9 @@ impl Encoded for FileRecord {
         }
         if let Some(retention) = &rare.retention {
             retention.encode(out);
+        }
+        if self.is_kept() {
+            put_list(out, &rare.keeps);
         }
         put_u8(
             out,
@@ -642,7 +667,9 @@ impl Encoded for FileRecord {
         }
         let (truncates, truncating) = (take_list(reader)?, take_option(reader)?);
         let present = take_u8(reader)?;
-        if present & !(HAS_SYNC | HAS_KEPT_CTIME | HAS_OWNER | HAS_RETENTION | EMPTIED) != 0 {
+        if present & !(HAS_SYNC | HAS_KEPT_CTIME | HAS_OWNER | HAS_RETENTION | EMPTIED | HAS_KEEPS)
+            != 0
+        {
             return Err(DecodeError::Field("file record"));
         }
         let sync = (present & HAS_SYNC != 0).then(|| SyncSession::decode(reader)).transpose()?;
@@ -657,6 +684,12 @@ impl Encoded for FileRecord {
         rare.emptied = present & EMPTIED != 0;
         if present & HAS_RETENTION != 0 {
             rare.retention = Some(Box::new(Retention::decode(reader)?));
+        }
+        if present & HAS_KEEPS != 0 {
+            rare.keeps = take_list(reader)?;
+            if rare.keeps.is_empty() || !rare.keeps.is_sorted_by(|a, b| a < b) {
+                return Err(DecodeError::Field("keeps"));
+            }
         }
         let bits = take_u8(reader)?;
         record.synced = bits & SYNCED != 0;

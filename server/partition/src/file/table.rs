@@ -39,6 +39,7 @@ pub struct FileTable {
     epoch_floor: TruncateEpoch,
     memory_bytes: u64,
     pinned: BTreeSet<Fid>,
+    kept: BTreeSet<Fid>,
 }
 
 impl FileTable {
@@ -64,9 +65,22 @@ impl FileTable {
         self.pinned.range((from, Bound::Unbounded)).next().copied()
     }
 
+    /// The kept files with an id above `after`, in order of their ids.
+    pub fn kept_after(&self, after: Option<Fid>) -> impl Iterator<Item = (Fid, &FileRecord)> {
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let kept = self.kept.range((from, Bound::Unbounded));
+        kept.filter_map(|fid| Some((*fid, self.records.get(fid)?)))
+    }
+
+    /// True if any file is kept.
+    pub fn has_kept(&self) -> bool {
+        !self.kept.is_empty()
+    }
+
     fn insert(&mut self, fid: Fid, record: FileRecord) -> Option<FileRecord> {
         self.memory_bytes += record.memory_bytes();
         self.pinned.extend(record.rare().pinned.then_some(fid));
+        self.kept.extend(record.is_kept().then_some(fid));
         self.records.insert(fid, record)
     }
 
@@ -123,6 +137,7 @@ impl FileTable {
         if let Some(record) = self.records.remove(&fid) {
             self.memory_bytes -= record.memory_bytes();
             self.pinned.remove(&fid);
+            self.kept.remove(&fid);
             self.epoch_floor = self.epoch_floor.max(record.epoch);
         }
         FileOutcome::Done
@@ -138,7 +153,13 @@ impl FileTable {
             return FileOutcome::Rejected(FileRejection::Unknown);
         };
         let (before, was_pinned) = (record.memory_bytes(), record.rare().pinned);
+        let was_kept = record.is_kept();
         let outcome = change(record);
+        match (was_kept, record.is_kept()) {
+            (false, true) => _ = self.kept.insert(fid),
+            (true, false) => _ = self.kept.remove(&fid),
+            _ => {}
+        }
         match (was_pinned, record.rare().pinned) {
             (false, true) => _ = self.pinned.insert(fid),
             (true, false) => _ = self.pinned.remove(&fid),
@@ -277,6 +298,7 @@ fn apply_to(record: &mut FileRecord, change: &FileChange) -> FileOutcome {
             record.forget_kept_ctime();
         }
         FileChange::SetPinned { pinned } => record.change_rare(|rare| rare.pinned = *pinned),
+        FileChange::SetKept { keep, is_kept } => set_kept(record, *keep, *is_kept),
         FileChange::SetHidden { hidden } => record.change_rare(|rare| {
             rare.hidden = *hidden;
             rare.deleted &= *hidden;
@@ -336,6 +358,17 @@ fn apply_to(record: &mut FileRecord, change: &FileChange) -> FileOutcome {
     FileOutcome::Done
 }
 
+fn set_kept(record: &mut FileRecord, keep: u64, is_kept: bool) {
+    record.change_rare(|rare| {
+        match (rare.keeps.binary_search(&keep), is_kept) {
+            (Err(at), true) => rare.keeps.insert(at, keep),
+            (Ok(at), false) => _ = rare.keeps.remove(at),
+            _ => {}
+        }
+        rare.keeps.shrink_to_fit();
+    });
+}
+
 fn retain(
     record: &mut FileRecord,
     retention: Retention,
@@ -348,8 +381,9 @@ fn retain(
     }
     record.change_rare(|rare| {
         rare.retention = Some(Box::new(retention));
-        // A pin would keep the space from being reclaimed.
+        // A pin or a keep would prevent the space from being reclaimed.
         rare.pinned = false;
+        rare.keeps = Vec::new();
     });
 }
 

@@ -222,6 +222,7 @@ fn changes() -> impl Strategy<Value = FileChange> {
         (0..3_u64).prop_map(|op| FileChange::SyncEnd { op: OpId(op), stamp: None }),
         any::<bool>().prop_map(|conflict| FileChange::SetConflict { conflict }),
         any::<bool>().prop_map(|pinned| FileChange::SetPinned { pinned }),
+        (1..4_u64, any::<bool>()).prop_map(|(keep, is_kept)| FileChange::SetKept { keep, is_kept }),
         any::<bool>().prop_map(|hidden| FileChange::SetHidden { hidden }),
         Just(FileChange::DropBegin),
         Just(FileChange::DropEnd),
@@ -233,6 +234,24 @@ fn bytes<T: Encoded>(value: &T) -> Vec<u8> {
     let mut out = Writer::default();
     value.encode(&mut out);
     out.finish()
+}
+
+#[test]
+fn only_records_and_snapshots_with_a_keep_have_the_versions_of_format_23() {
+    use crate::record::{RecordNumbers, number_record};
+
+    let mut state = crate::PartitionState::new(PartitionId(0));
+    let mut versions_after = |change| {
+        let mutation = crate::Mutation::File(FileMutation { fid: Fid(7), change });
+        let mut record = mutation.encode_unnumbered();
+        let config = bb_proto::ConfigNumber(1);
+        number_record(&mut record, RecordNumbers { config, sequence: 1, committed: 0 }, &mutation);
+        state.apply(&mutation);
+        [record[4], crate::snapshot::encode_snapshot(&state, std::iter::empty())[4]]
+    };
+    assert_eq!(versions_after(create(1, 5)), [12, 10]);
+    assert_eq!(versions_after(FileChange::SetKept { keep: 3, is_kept: true }), [13, 11]);
+    assert_eq!(versions_after(FileChange::SetKept { keep: 3, is_kept: false }), [13, 10]);
 }
 
 proptest! {
@@ -271,6 +290,7 @@ proptest! {
             }
             let counted: u64 = live.iter().map(|(_, record)| record.memory_bytes()).sum();
             prop_assert_eq!(live.memory_bytes(), counted);
+            prop_assert!(live.kept_after(None).eq(live.iter().filter(|(_, record)| record.is_kept())));
         }
         prop_assert_eq!(bytes(&live), bytes(&restored));
     }

@@ -49,6 +49,7 @@ impl PartitionHost {
             end.ok_or_else(|| Failure::new(Code::Invalid, "the range is empty or overflows"))?;
         let (fid, user) = (capability.fid, request.peer.proven.map(|proven| proven.uid));
         let permit = |pg| group_permission(&self.env.shared, pg, fid, user);
+        partition.state.borrow_mut().regions.note_read(fid, lookup.offset, self.env.shared.tick());
         let state = partition.state();
         let mut page = Page::new(&state, permit);
         let region = page.describe(fid, lookup.offset, end, lookup.readahead)?;

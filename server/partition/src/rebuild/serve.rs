@@ -11,7 +11,7 @@ use bb_transport::{Incoming, Response};
 use futures_util::future::LocalBoxFuture;
 
 use crate::pg::repair::{BlockPlace, RepairMutation};
-use crate::redundancy::{Need, Reason};
+use crate::redundancy::{Need, Reason, is_expendable};
 use crate::{Partition, PartitionHost};
 
 /// How long a risk query waits for older commits. After that, its reply covers no partition.
@@ -167,6 +167,7 @@ impl PartitionHost {
                     if before
                         .group(&pg.descriptor, corrupt)
                         .is_some_and(|group| group.assess().lost)
+                        || is_expendable(&self.env.shared.map(), &partition.state(), pg)
                     {
                         return;
                     }

@@ -15,7 +15,7 @@ use bb_runtime::Rt;
 use bb_runtime::limiter::{DutyCycle, Rate};
 
 use crate::pg::Pg;
-use crate::redundancy::{Assessment, Devices, REBUILD_URGENCIES, URGENCIES};
+use crate::redundancy::{Assessment, Devices, REBUILD_URGENCIES, URGENCIES, is_expendable};
 use crate::{Partition, PartitionHost};
 
 /// Groups that a scan visits between two yields, so that it does not stall requests.
@@ -220,14 +220,17 @@ impl PartitionHost {
     pub async fn survey(&self) {
         self.rebuild.outdated.set(false);
         let basis = self.basis();
+        let map = self.env.shared.map();
         let status = self.rebuild.progress.borrow().status(self.env.rt.now());
         let mut survey = Survey { status, ..Survey::default() };
         survey.status.epoch = basis.epoch;
         for (id, tenure) in &basis.tenures {
             let Some(partition) = self.partition(*id) else { continue };
             self.scan(&partition, |pg, corrupt| {
-                if let Some(group) = basis.devices.group(&pg.descriptor, corrupt) {
-                    survey.add(pg, corrupt, &group.assess());
+                let Some(group) = basis.devices.group(&pg.descriptor, corrupt) else { return };
+                let assessment = group.assess();
+                if assessment.missing == 0 || !is_expendable(&map, &partition.state(), pg) {
+                    survey.add(pg, corrupt, &assessment);
                 }
             })
             .await;

@@ -130,7 +130,7 @@ impl Region {
     /// Maps data written by an application as dirty, replacing whatever the range held.
     pub fn write(&mut self, pg: PgRef, fragment: &Fragment, refs: &mut RefChanges) {
         self.unmap(fragment.offset, fragment.end(), refs);
-        self.queue.is_staged = false;
+        self.queue.forget_reads();
         self.put(pg, fragment, FragmentState::Dirty, refs);
     }
 
@@ -142,7 +142,7 @@ impl Region {
             return self.put(pg, fragment, FragmentState::Clean, refs);
         }
         let Some(stage) = self.stages.get(&op).map(|stage| stage.local) else { return };
-        self.queue.is_staged = true;
+        self.queue.begin_use();
         let held: Vec<MappedExtent> = self
             .fragments
             .extents(fragment.offset, fragment.end())

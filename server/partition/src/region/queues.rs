@@ -5,6 +5,9 @@
 //! Priorities change with time, but not within a class of similar volume. Each class is therefore
 //! sorted by age, and a choice compares only the oldest region of each class.
 //!
+//! Clean data that is *in use* has a queue of its own, in the order of its last reads. A region is
+//! in use from its prestage or its second read, until it has not been read for an hour.
+//!
 //! The queues are derived from the region table. They are neither logged nor replicated.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,6 +21,12 @@ use super::mutation::RegionId;
 
 /// A fragment adds this many bytes to a region's volume, for the metadata that it takes.
 const FRAGMENT_WEIGHT: u64 = 16 << 10;
+/// A region stays in use for this long after its last read: about an hour.
+pub const IN_USE_TICKS: u64 = 3_600;
+/// The lookups of a region's start within this time belong to one read, such as that of many ranks.
+const ONE_READ_TICKS: u32 = 2;
+/// A file's access time is refreshed after about twelve hours, so `relatime` advances it daily.
+const ACCESS_TIME_TICKS: u32 = 43_200;
 
 /// The kinds of automatic work.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -41,6 +50,30 @@ impl Work {
     }
 }
 
+/// The queues of regions.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Queue {
+    /// Regions with dirty data.
+    Dirty,
+    /// Regions with clean data that is not in use.
+    Idle,
+    /// Regions with clean data that is in use.
+    InUse,
+}
+
+impl Queue {
+    /// All queues. Idle data is purged before data in use.
+    pub const ALL: [Self; 3] = [Self::Dirty, Self::Idle, Self::InUse];
+
+    /// The work that the queue's regions wait for.
+    pub const fn work(self) -> Work {
+        match self {
+            Self::Dirty => Work::Sync,
+            Self::Idle | Self::InUse => Work::Purge,
+        }
+    }
+}
+
 /// A part of a queue that a choice can skip. The engine sorts regions by where their blocks are. A
 /// region returns to the default shelf when it gains data for that queue.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
@@ -55,22 +88,74 @@ impl Shelf {
 }
 
 /// The part of a region that only the queues use.
-#[derive(Clone, Copy, Default, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct QueueState {
     /// The tick of the last write or prestage.
     written: u32,
-    /// Whether a prestage added the newest data.
-    pub is_staged: bool,
-    /// Whether the region is kept out of each queue.
+    /// The tick of the last read, write or prestage.
+    used: u32,
+    /// The tick of the first read since the last write, or 0.
+    first_read: u32,
+    /// The tick of the last read that has refreshed the access time, or 0.
+    accessed: u32,
+    /// Whether the region was prestaged or read twice since the last write.
+    is_reused: bool,
+    is_in_use: bool,
+    /// Whether the region is kept from each kind of work.
     pub exempt: [bool; 2],
     pub shelves: [Shelf; 2],
+}
+
+impl QueueState {
+    /// New contents have not been read yet.
+    pub const fn forget_reads(&mut self) {
+        self.first_read = 0;
+        self.accessed = 0;
+        self.is_reused = false;
+        self.is_in_use = false;
+    }
+
+    pub const fn begin_use(&mut self) {
+        self.is_reused = true;
+        self.is_in_use = true;
+    }
+
+    pub const fn end_use(&mut self) {
+        self.is_in_use = false;
+    }
+
+    /// Notes a read. A scan looks a region up many times, but its start only once.
+    pub fn note_read(&mut self, now: Tick, is_at_start: bool) {
+        let now = short(now).max(1);
+        if self.first_read == 0 {
+            self.first_read = now;
+        }
+        if self.is_reused || is_at_start && now.saturating_sub(self.first_read) >= ONE_READ_TICKS {
+            self.begin_use();
+        }
+        self.used = self.used.max(now);
+    }
+
+    /// Returns whether the file's access time needs a refresh, which the caller then starts.
+    pub fn take_refresh(&mut self, now: Tick) -> bool {
+        let now = short(now).max(1);
+        let is_due = self.accessed == 0 || now.saturating_sub(self.accessed) >= ACCESS_TIME_TICKS;
+        if is_due {
+            self.accessed = now;
+        }
+        is_due
+    }
+}
+
+fn short(tick: Tick) -> u32 {
+    u32::try_from(tick.0).unwrap_or(u32::MAX)
 }
 
 /// A position in a queue. The id is split so that an entry takes 32 bytes instead of 48.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 struct Entry {
     class: u8,
-    written: u32,
+    since: u32,
     fid: [u8; 16],
     region: u32,
 }
@@ -79,6 +164,8 @@ struct Entry {
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Standing {
     written: u32,
+    used: u32,
+    is_in_use: bool,
     shelves: [Shelf; 2],
     /// The data that each kind of work may process.
     eligible: [Volume; 2],
@@ -105,6 +192,8 @@ pub struct Holding {
     pub evictable: u64,
     /// The tick of the last write or prestage.
     pub written: Tick,
+    /// The tick of the last read, write or prestage.
+    pub used: Tick,
 }
 
 impl Region {
@@ -117,6 +206,7 @@ impl Region {
             clean: counts.clean,
             evictable: if self.is_eligible(Work::Purge) { syncable + counts.clean } else { 0 },
             written: Tick(self.queue.written.into()),
+            used: self.used_at(),
         }
     }
 
@@ -125,14 +215,29 @@ impl Region {
         !self.queue.exempt[work as usize] && (work == Work::Sync || self.stages.is_empty())
     }
 
-    /// The tick of the last prestage, unless the region has been written since.
-    pub fn staged_at(&self) -> Option<Tick> {
-        self.queue.is_staged.then_some(Tick(self.queue.written.into()))
+    /// The tick of the last read, write or prestage.
+    pub fn used_at(&self) -> Tick {
+        Tick(self.queue.used.into())
+    }
+
+    /// Whether the region was prestaged or read twice since its last write.
+    pub const fn is_reused(&self) -> bool {
+        self.queue.is_reused
+    }
+
+    /// The queue in which the region waits for `work`.
+    pub const fn queue_for(&self, work: Work) -> Queue {
+        match work {
+            Work::Sync => Queue::Dirty,
+            Work::Purge if self.queue.is_in_use => Queue::InUse,
+            Work::Purge => Queue::Idle,
+        }
     }
 
     /// Notes that a group which was sealed at `tick` added data.
     pub fn note_written(&mut self, tick: Tick) {
-        self.queue.written = self.queue.written.max(u32::try_from(tick.0).unwrap_or(u32::MAX));
+        self.queue.written = self.queue.written.max(short(tick));
+        self.queue.used = self.queue.used.max(short(tick));
     }
 
     /// The data that `work` would process.
@@ -154,6 +259,8 @@ impl Region {
             |work| if self.is_eligible(work) { self.volume(work) } else { Volume::default() };
         Standing {
             written: self.queue.written,
+            used: self.queue.used,
+            is_in_use: self.queue.is_in_use,
             shelves: self.queue.shelves,
             eligible: Work::ALL.map(eligible),
             unsynced: self.volume_of(counts.dirty + counts.pending),
@@ -162,13 +269,21 @@ impl Region {
 }
 
 impl Standing {
+    const fn volume(&self, queue: Queue) -> Volume {
+        match (queue, self.is_in_use) {
+            (Queue::Idle, true) | (Queue::InUse, false) => Volume { bytes: 0, fragments: 0 },
+            _ => self.eligible[queue.work() as usize],
+        }
+    }
+
     /// The class is the base-4 logarithm of the volume, so `1 << class` is about its square root.
-    fn entry(&self, id: RegionId, at: usize) -> Option<Entry> {
-        let Volume { bytes, fragments } = self.eligible[at];
+    fn entry(&self, id: RegionId, queue: Queue) -> Option<Entry> {
+        let Volume { bytes, fragments } = self.volume(queue);
         let log2 = (bytes + fragments * FRAGMENT_WEIGHT).checked_ilog2()?;
+        let class = if queue == Queue::InUse { 0 } else { log2 / 2 };
         Some(Entry {
-            class: u8::try_from(log2 / 2).unwrap_or(u8::MAX),
-            written: self.written,
+            class: u8::try_from(class).unwrap_or(u8::MAX),
+            since: if queue == Queue::Dirty { self.written } else { self.used },
             fid: id.fid.0.to_be_bytes(),
             region: id.region.0,
         })
@@ -182,10 +297,10 @@ struct Shelved {
     volume: Volume,
 }
 
-/// One queue for each kind of work, and running totals.
+/// The queues, and running totals.
 #[derive(Default, Debug)]
 pub struct Queues {
-    shelves: [BTreeMap<Shelf, Shelved>; 2],
+    shelves: [BTreeMap<Shelf, Shelved>; 3],
     unsynced: Volume,
 }
 
@@ -193,19 +308,21 @@ impl Queues {
     /// Accounts for a change of one region.
     pub(super) fn update(&mut self, id: RegionId, before: &Standing, after: &Standing) {
         self.unsynced = self.unsynced.minus(before.unsynced).plus(after.unsynced);
-        for (at, shelves) in self.shelves.iter_mut().enumerate() {
-            let (old, new) = (before.entry(id, at), after.entry(id, at));
+        for (queue, shelves) in Queue::ALL.into_iter().zip(&mut self.shelves) {
+            let old = before.entry(id, queue);
+            let new = after.entry(id, queue);
+            let at = queue.work() as usize;
             let (from, to) = (before.shelves[at], after.shelves[at]);
             let moves = (old, from) != (new, to);
             if let Some(new) = new {
                 let shelf = shelves.entry(to).or_default();
-                shelf.volume = shelf.volume.plus(after.eligible[at]);
+                shelf.volume = shelf.volume.plus(after.volume(queue));
                 shelf.entries.extend(moves.then_some(new));
             }
             if let Some(old) = old
                 && let Some(shelf) = shelves.get_mut(&from)
             {
-                shelf.volume = shelf.volume.minus(before.eligible[at]);
+                shelf.volume = shelf.volume.minus(before.volume(queue));
                 if moves && shelf.entries.remove(&old) && shelf.entries.is_empty() {
                     shelves.remove(&from);
                 }
@@ -213,9 +330,9 @@ impl Queues {
         }
     }
 
-    /// The data on the `wanted` shelves of the queue of `work`.
-    pub fn eligible(&self, work: Work, wanted: impl Fn(Shelf) -> bool) -> Volume {
-        let shelves = self.shelves[work as usize].iter().filter(|(shelf, _)| wanted(**shelf));
+    /// The data on the `wanted` shelves of a queue.
+    pub fn eligible(&self, queue: Queue, wanted: impl Fn(Shelf) -> bool) -> Volume {
+        let shelves = self.shelves[queue as usize].iter().filter(|(shelf, _)| wanted(**shelf));
         shelves.fold(Volume::default(), |sum, (_, shelved)| sum.plus(shelved.volume))
     }
 
@@ -226,8 +343,8 @@ impl Queues {
 
     /// The region with the highest priority on the `wanted` shelves. The cost is logarithmic in the
     /// length of each.
-    pub fn next(&self, work: Work, now: Tick, wanted: impl Fn(Shelf) -> bool) -> Option<Choice> {
-        let shelves = self.shelves[work as usize].iter().filter(|(shelf, _)| wanted(**shelf));
+    pub fn next(&self, queue: Queue, now: Tick, wanted: impl Fn(Shelf) -> bool) -> Option<Choice> {
+        let shelves = self.shelves[queue as usize].iter().filter(|(shelf, _)| wanted(**shelf));
         shelves.filter_map(|(_, shelved)| shelved.next(now)).max()
     }
 }
@@ -239,7 +356,7 @@ impl Shelved {
             entries.range(Entry { class: entry.class + 1, ..Entry::default() }..).next()
         };
         let choice = |entry: &Entry| Choice {
-            priority: (now.0.saturating_sub(entry.written.into()) + 1) << entry.class,
+            priority: (now.0.saturating_sub(entry.since.into()) + 1) << entry.class,
             id: RegionId {
                 fid: Fid(u128::from_be_bytes(entry.fid)),
                 region: RegionIndex(entry.region),

@@ -7,7 +7,7 @@ use bb_proto::{Fid, RegionIndex, Tick, TruncateEpoch};
 
 use super::fragment_map::{ExtentLocation, FragmentCounts};
 use super::mutation::{Range, RegionId, RegionMutation, RegionOutcome, RegionRejection, Written};
-use super::queues::{Queues, Shelf, Standing, Work};
+use super::queues::{IN_USE_TICKS, Queue, Queues, Shelf, Standing, Work};
 use super::{Region, WrittenFragment};
 use crate::pg::{PgTable, RefChanges};
 
@@ -19,6 +19,8 @@ pub const FRAGMENT_BYTES: u64 = 24;
 const REGION_BYTES: u64 = 512;
 /// Memory of a dropped region's tombstone.
 const DROPPED_BYTES: u64 = 64;
+/// The most files that wait for a refresh of their access time. Others get it at a later read.
+pub(super) const ACCESSED_MAX: usize = 4_096;
 
 /// The regions of a partition.
 #[derive(Default, Debug)]
@@ -34,6 +36,8 @@ pub struct RegionTable {
     /// Regions with an unfinished sync or prestage.
     pub(super) with_intents: BTreeSet<RegionId>,
     queues: Queues,
+    /// The files whose access time needs a refresh. Like the queues, they are not replicated.
+    accessed: BTreeSet<Fid>,
 }
 
 impl RegionTable {
@@ -165,6 +169,40 @@ impl RegionTable {
     /// Takes a region out of a queue, or puts it back. This is not a replicated change.
     pub fn set_exempt(&mut self, id: RegionId, work: Work, exempt: bool) {
         self.change(id, |region| region.queue.exempt[work as usize] = exempt);
+    }
+
+    /// Notes a read of a region's data at `offset`. This is not a replicated change.
+    pub fn note_read(&mut self, fid: Fid, offset: u64, now: Tick) {
+        let Some((&id, region)) = self.iter_from(fid, offset).next() else { return };
+        let start = region.start(id.region);
+        if id.fid != fid || start > offset || region.fragments.is_empty() {
+            return;
+        }
+        let mut state = region.queue;
+        state.note_read(now, offset == start);
+        if self.accessed.len() < ACCESSED_MAX && state.take_refresh(now) {
+            self.accessed.insert(fid);
+        }
+        // Most reads change nothing, because they follow another within the same tick.
+        if self.get(id).is_some_and(|region| region.queue != state) {
+            self.change(id, |region| region.queue = state);
+        }
+    }
+
+    /// Takes a file whose access time needs a refresh.
+    pub fn take_accessed(&mut self) -> Option<Fid> {
+        self.accessed.pop_first()
+    }
+
+    /// Ends the use of up to `count` regions that have not been read for [`IN_USE_TICKS`].
+    pub fn expire_uses(&mut self, now: Tick, count: usize) {
+        for _ in 0..count {
+            let oldest = self.queues.next(Queue::InUse, now, |_| true);
+            let Some(expired) = oldest.filter(|oldest| oldest.priority > IN_USE_TICKS) else {
+                return;
+            };
+            self.change(expired.id, |region| region.queue.end_use());
+        }
     }
 
     /// Moves a region to a shelf of its queue. This is not a replicated change.

@@ -11,7 +11,7 @@ use bb_proto::{Code, Failure, PartitionId};
 
 use super::Scrubber;
 use super::walk::Walker;
-use crate::redundancy::is_lost;
+use crate::redundancy::{is_expendable, is_lost};
 
 /// The number of passes that are kept, finished or not.
 const PASSES_MAX: usize = 8;
@@ -80,7 +80,9 @@ impl Scrubber {
                 let Some(pg) = pgs.find_at_home(pg).filter(|pg| pg.is_live_at_home()) else {
                     continue;
                 };
-                if is_lost(&map, &pg.descriptor, corrupt) {
+                if is_lost(&map, &pg.descriptor, corrupt)
+                    && !is_expendable(&map, &partition.state(), pg)
+                {
                     reply.lost_groups += 1;
                     reply.lost_blocks += u64::from(corrupt.count_ones());
                 } else {

@@ -59,7 +59,7 @@ struct Counted {
 
 /// The index into [`GroupUsage::evictable_bytes`].
 pub(super) const fn age_class(holding: &Holding, now: Tick) -> u32 {
-    now.0.saturating_sub(holding.written.0).saturating_add(1).ilog2()
+    now.0.saturating_sub(holding.used.0).saturating_add(1).ilog2()
 }
 
 /// Reads a partition's regions in batches.

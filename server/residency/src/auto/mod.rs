@@ -1,4 +1,4 @@
-//! The engine: automatic sync, purge and prestage. `docs/users/automatic-sync.md` describes its
+//! The engine: automatic sync and purge. `docs/users/automatic-sync.md` describes its
 //! rules.
 //!
 //! Each shard chooses among the regions that it serves, and asks their files' primaries to run the
@@ -13,8 +13,6 @@
 //! | `schedule` | `Schedule` | the choice of regions; pins and pauses |
 //! | `serve` | | the requests for these operations, on the file's primary |
 //! | `aging` | `Aging` | syncs because of age |
-//! | `staged` | | sparing recently prestaged data |
-//! | `promote` | `Promotions` | auto-prestage |
 //! | `pinned` | `PinnedCount` | the count of pinned bytes |
 //! | `census`, `quota` | `Census`, `Quotas` | the bytes of each Unix group, and the enforcement of quotas |
 
@@ -23,11 +21,9 @@ mod census;
 mod needs;
 mod pinned;
 mod pressure;
-mod promote;
 mod quota;
 mod schedule;
 mod serve;
-mod staged;
 mod targets;
 mod usage;
 
@@ -35,8 +31,9 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bb_partition::Partition;
 use bb_partition::region::mutation::Range;
-use bb_partition::region::queues::Work;
+use bb_partition::region::queues::{Queue, Work};
 use bb_proto::Commit;
 use bb_proto::engine::EngineStatus;
 use bb_proto::meta::Residency;
@@ -46,8 +43,8 @@ use futures_util::future::LocalBoxFuture;
 
 pub(super) use self::aging::Aging;
 pub(super) use self::pinned::PinnedCount;
+pub(super) use self::pressure::Room;
 use self::pressure::{Pressure, Thresholds};
-pub(super) use self::promote::Promotions;
 pub(super) use self::quota::Quotas;
 pub(super) use self::schedule::Schedule;
 pub(super) use self::usage::Reports;
@@ -72,6 +69,11 @@ impl ClusterPressure {
     /// Whether writers are about to wait for space.
     pub(super) const fn is_tight(&self) -> bool {
         self.0.get().is_tight
+    }
+
+    /// The bytes that the cache may fill.
+    pub(super) const fn room(&self) -> Room {
+        self.0.get().room
     }
 
     pub(super) const fn wants_compaction(&self) -> bool {
@@ -111,9 +113,10 @@ impl ResidencyService {
                 self.quotas.check();
                 self.sync_overwritten();
                 self.aging.check();
+                self.fills.set_metadata_budget(space.metadata.1);
                 self.has_full_device
                     .set(space.devices.iter().any(|(_, (capacity, free))| *free < capacity / 8));
-                let thresholds = Thresholds::of(&self.ctx.shared.map().policy());
+                let thresholds = Thresholds::of(&self.ctx.shared.map());
                 let is_full = self.has_full_device.get() || space.is_metadata_tight();
                 self.files.drops.set_space_needed(is_full && !thresholds.purges());
                 if thresholds.are_off() {
@@ -128,10 +131,8 @@ impl ResidencyService {
                 let cluster = report(own.clone()).await;
                 let is_idle = cluster.as_ref().is_some_and(|cluster| cluster.usage.in_flight == 0);
                 self.schedule.follow(cluster, thresholds);
-                let is_settled = is_idle
-                    && self.schedule.targets().iter().all(|target| target.spared.is_empty());
                 (reported, due) =
-                    (own, rt.now() + if is_settled { IDLE_INTERVAL } else { BUSY_INTERVAL });
+                    (own, rt.now() + if is_idle { IDLE_INTERVAL } else { BUSY_INTERVAL });
             }
         })
     }
@@ -177,6 +178,9 @@ impl ResidencyService {
         boxed(|| async move {
             let pinned_bytes = self.pinned.bytes().await;
             let (paused_files, paused) = self.schedule.paused();
+            let in_use = |partition: &Rc<Partition>| {
+                partition.state().regions.queues().eligible(Queue::InUse, |_| true).bytes
+            };
             EngineStatus {
                 pinned_bytes,
                 operations: self.queue.unfinished(),
@@ -185,6 +189,9 @@ impl ResidencyService {
                 paused_files,
                 paused,
                 prestage_bytes: self.queue.prestage_backlog(),
+                filled_bytes: self.fills.filled_bytes(),
+                in_use_bytes: self.partitions.all().iter().map(in_use).sum(),
+                purged_age_seconds: self.schedule.purged_age_seconds(),
             }
         })
     }

@@ -17,7 +17,7 @@ use super::usage::{Report, sum, width};
 pub(super) fn find(map: &ClusterMap, reports: &[&Report], total: &Usage) -> Vec<Need> {
     let nodes = reports.iter().filter_map(|one| Some((&one.usage, one.detail.levels.as_ref()?)));
     let nodes: Vec<Node<'_>> = nodes.collect();
-    let cluster = Cluster { map, reports, total, thresholds: Thresholds::of(&map.policy()) };
+    let cluster = Cluster { map, reports, total, thresholds: Thresholds::of(map) };
     let mut slices: BTreeMap<&str, Vec<Node<'_>>> = BTreeMap::new();
     for node in nodes.iter().filter(|(usage, _)| usage.capacity_bytes > 0) {
         if let Some(entry) = map.node(NodeId(node.0.node)) {
@@ -47,10 +47,19 @@ struct Cluster<'a> {
 impl Cluster<'_> {
     /// The data that may help with a need, in a usage in which nothing is full.
     fn candidates(&self, id: &NeedId) -> Usage {
-        let Usage { buffered, unsynced, purgeable, .. } =
+        let Usage { buffered, unsynced, releasable, purgeable, in_use, .. } =
             sum(self.reports.iter().map(|one| one.usage_for(id)), 1);
         let (in_flight, bottleneck_free_ppm) = (self.total.in_flight, WHOLE);
-        Usage { buffered, unsynced, purgeable, in_flight, bottleneck_free_ppm, ..Usage::default() }
+        Usage {
+            buffered,
+            unsynced,
+            releasable,
+            purgeable,
+            in_use,
+            in_flight,
+            bottleneck_free_ppm,
+            ..Usage::default()
+        }
     }
 
     fn devices_of(&self, nodes: &BTreeSet<u32>) -> Vec<u32> {
@@ -191,7 +200,7 @@ mod tests {
         let [need] = &needs[..] else { panic!("{needs:?}") };
         assert_eq!((&*need.id.slice, &need.devices[..]), ("a", &[10, 20][..]));
         // The data of slice b is not examined yet, and must not increase the amount.
-        let thresholds = Thresholds::of(&bb_cluster::Policy::default()).for_need(&need.id);
+        let thresholds = Thresholds::of(&ClusterMap::default()).for_need(&need.id);
         let purge = Pressure::default().next(&need.usage, thresholds).purge;
         assert_eq!(purge.of(need.usage.purgeable).bytes, 150);
     }

@@ -33,6 +33,8 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(2);
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The regions that one order processes at a time. The engine's own work needs room too.
 const REGIONS_IN_FLIGHT: usize = 16;
+/// For this long after an order, the cache loads no file of its group. It would be purged again.
+const FULL_TIME: Duration = Duration::from_secs(3_600);
 
 /// The coordinator's rounds, and the orders that a shard runs.
 pub(crate) struct Quotas {
@@ -45,6 +47,8 @@ pub(crate) struct Quotas {
     /// For each group with an order: the first count that shows its result, or `u64::MAX` while the
     /// order runs. Orders that were based on an earlier count would evict too much.
     shown_by: RefCell<BTreeMap<u32, u64>>,
+    /// The time of each group's last order.
+    ordered_at: RefCell<BTreeMap<u32, Instant>>,
 }
 
 /// The order that brings a group from above its limit to 90 % of it, oldest data first.
@@ -77,7 +81,15 @@ impl Quotas {
             is_in_round: Cell::default(),
             next_round: Cell::default(),
             shown_by: RefCell::default(),
+            ordered_at: RefCell::default(),
         })
+    }
+
+    /// Whether a group has recently been above its quota.
+    pub(super) fn is_full(&self, gid: u32) -> bool {
+        let is_recent = |at: &Instant| self.ctx.rt.now() < *at + FULL_TIME;
+        self.ctx.shared.map().quota(gid).is_some()
+            && self.ordered_at.borrow().get(&gid).is_some_and(is_recent)
     }
 
     /// Starts a round if this shard is the coordinator and one is due.
@@ -165,6 +177,7 @@ impl Quotas {
         let orders: BTreeMap<u32, QuotaOrder> =
             orders.into_iter().filter(is_new).map(|order| (order.gid, order)).collect();
         shown_by.extend(orders.keys().map(|gid| (*gid, u64::MAX)));
+        self.ordered_at.borrow_mut().extend(orders.keys().map(|gid| (*gid, self.ctx.rt.now())));
         let this = self.clone();
         self.ctx.rt.spawn(async move {
             this.run_orders(&orders).await;

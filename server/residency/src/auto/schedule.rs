@@ -10,11 +10,12 @@ use std::time::Duration;
 
 use bb_files::FileContext;
 use bb_partition::Partition;
+use bb_partition::file::FileRecord;
 use bb_partition::region::mutation::RegionId;
-use bb_partition::region::queues::Work;
+use bb_partition::region::queues::{IN_USE_TICKS, Queue, Work};
 use bb_proto::engine::{AutoOperation, AutoReply, PausedFile, Volume};
 use bb_proto::meta::{FileStat, FileState, Residency};
-use bb_proto::{Code, Failure, Fid, Kind, PartitionId, RegionIndex};
+use bb_proto::{Code, Failure, Fid, Kind, PartitionId, RegionIndex, Tick};
 use bb_runtime::Instant;
 
 use super::ClusterPressure;
@@ -62,6 +63,10 @@ pub(crate) struct Schedule {
     targets: Targets,
     /// The regions in flight for each kind of work.
     in_flight: [Cell<u64>; 2],
+    /// The data of those regions.
+    moving: [Cell<Volume>; 2],
+    /// The last purge for space, and a moving average of the time since its data was used.
+    last_purge: Cell<Option<(Tick, u64)>>,
     holds: RefCell<BTreeMap<HoldKey, Hold>>,
     deadlines: RefCell<BTreeSet<(Instant, HoldKey)>>,
     /// Nothing starts before this time, because the backing file system was unavailable.
@@ -80,6 +85,8 @@ impl Schedule {
             pressure,
             targets: Targets::default(),
             in_flight: Default::default(),
+            moving: Default::default(),
+            last_purge: Cell::default(),
             holds: RefCell::default(),
             deadlines: RefCell::default(),
             outage_until: Cell::default(),
@@ -92,6 +99,23 @@ impl Schedule {
 
     pub(super) fn in_flight(&self) -> u64 {
         self.in_flight.iter().map(Cell::get).sum()
+    }
+
+    pub(super) fn moving(&self) -> [Volume; 2] {
+        self.moving.each_ref().map(Cell::get)
+    }
+
+    /// How long the data of the latest purges for space had been unused, if there were any lately.
+    pub(super) fn purged_age_seconds(&self) -> Option<u64> {
+        let (at, age) = self.last_purge.get()?;
+        (self.ctx.shared.tick().0 <= at.0 + IN_USE_TICKS).then_some(age)
+    }
+
+    fn note_purge(&self, used_at: Tick) {
+        let now = self.ctx.shared.tick();
+        let age = now.0.saturating_sub(used_at.0);
+        let average = self.purged_age_seconds().map_or(age, |before| (3 * before + age + 2) / 4);
+        self.last_purge.set(Some((now, average)));
     }
 
     /// Whether work that can wait may start.
@@ -133,7 +157,6 @@ impl Schedule {
     /// Sets the quotas from the coordinator's reply, and starts their work.
     pub(super) fn follow(self: &Rc<Self>, cluster: Option<Report>, thresholds: Thresholds) {
         let now = self.ctx.rt.now();
-        let tick = self.ctx.shared.tick();
         let whole = cluster.as_ref().map(|all| self.pressure.0.get().next(&all.usage, thresholds));
         self.pressure.0.set(whole.unwrap_or_default());
         let needs = cluster.map(|all| all.detail.needs).unwrap_or_default();
@@ -141,16 +164,22 @@ impl Schedule {
         let (map, partitions) = (self.ctx.shared.map(), self.partitions.all());
         for (target, need) in self.targets.all().iter().zip(&needs) {
             let pressure = target.pressure.get().next(&need.usage, thresholds.for_need(&need.id));
-            target.pressure.set(pressure);
-            let own = target.candidates(&map, &partitions);
-            target.spared.review(
-                pressure.is_short,
-                pressure.purge != Portion::default(),
-                now,
-                tick,
-            );
-            let (sync, purge) = (pressure.sync.of(own.unsynced), pressure.purge.of(own.purgeable));
-            for (at, wanted) in [(Work::Sync as usize, sync), (Work::Purge as usize, purge)] {
+            let is_lasting = target.note_pressure(pressure, now);
+            let own = target.candidates(&map, &partitions, self.moving());
+            let in_use = if need.usage.in_use == Volume::default() {
+                // A coordinator of release 0.5 takes all clean data for idle.
+                pressure.purge
+            } else if is_lasting || self.pressure.0.get().has_excess_in_use {
+                pressure.purge_in_use
+            } else {
+                Portion::default()
+            };
+            let wanted = [
+                pressure.sync.of(own.unsynced),
+                pressure.purge.of(own.purgeable.minus(own.in_use)),
+                in_use.of(own.in_use),
+            ];
+            for (at, wanted) in wanted.into_iter().enumerate() {
                 target.quota[at].set(wanted.minus(target.in_flight[at].get()));
             }
         }
@@ -164,22 +193,26 @@ impl Schedule {
         if in_flight.get() > IN_FLIGHT_MAX / 2 || self.ctx.rt.now() < self.outage_until.get() {
             return;
         }
-        let mut targets = self.targets.all();
-        targets.retain(|target| target.quota[work as usize].get() != Volume::default());
-        for (left, target) in (1..=targets.len() as u64).rev().zip(&targets) {
-            self.start_regions(target, work, (IN_FLIGHT_MAX - in_flight.get()).div_ceil(left));
+        for queue in Queue::ALL.into_iter().filter(|queue| queue.work() == work) {
+            let mut targets = self.targets.all();
+            targets.retain(|target| target.quota[queue as usize].get() != Volume::default());
+            for (left, target) in (1..=targets.len() as u64).rev().zip(&targets) {
+                let slots = IN_FLIGHT_MAX.saturating_sub(in_flight.get()).div_ceil(left);
+                self.start_regions(target, queue, slots);
+            }
         }
     }
 
     /// Starts operations on up to `slots` regions that help `target`, in the order of priority.
-    fn start_regions(self: &Rc<Self>, target: &Rc<Target>, work: Work, mut slots: u64) {
+    fn start_regions(self: &Rc<Self>, target: &Rc<Target>, queue: Queue, mut slots: u64) {
         let (map, tick) = (self.ctx.shared.map(), self.ctx.shared.tick());
-        let (targets, quota) = (&self.targets, &target.quota[work as usize]);
+        let (targets, quota) = (&self.targets, &target.quota[queue as usize]);
+        let work = queue.work();
         let mut partitions = self.partitions.all();
         partitions.retain(|one| !one.is_draining() && target.covers(&map, one.id()));
         let offer = |at: usize| {
             let state = partitions[at].state();
-            Some((state.regions.queues().next(work, tick, |shelf| target.visits(shelf))?, at))
+            Some((state.regions.queues().next(queue, tick, |shelf| target.visits(shelf))?, at))
         };
         let mut offers: BinaryHeap<_> = (0..partitions.len()).filter_map(offer).collect();
         while slots > 0 && quota.get() != Volume::default() {
@@ -189,9 +222,8 @@ impl Schedule {
                 if !targets.may_examine() {
                     return;
                 }
-            } else if !(work == Work::Purge && target.spared.spare(partition, id, tick))
-                && let Some(operation) =
-                    self.begin_region(partition, id, work, Some(target.clone()))
+            } else if let Some(operation) =
+                self.begin_region(partition, id, work, Some(target.clone()))
             {
                 self.ctx.rt.spawn(operation);
                 slots -= 1;
@@ -211,10 +243,10 @@ impl Schedule {
     ) -> Option<impl Future<Output = bool> + use<>> {
         partition.set_exempt(id, work, true);
         let state = partition.state();
-        // An unpin puts the regions in the record's partition back.
-        if self.is_held(partition, id.fid, work)
-            || state.files.get(id.fid).is_some_and(|file| file.rare().pinned)
-        {
+        // An unpin, or the end of a keep, puts the regions in the record's partition back.
+        let is_exempt =
+            |file: &FileRecord| file.rare().pinned || work == Work::Purge && file.is_kept();
+        if self.is_held(partition, id.fid, work) || state.files.get(id.fid).is_some_and(is_exempt) {
             return None;
         }
         let region = state.regions.get(id)?;
@@ -225,23 +257,30 @@ impl Schedule {
             residency: if work == Work::Sync { Residency::Sync } else { Residency::Purge }.into(),
             epoch: region.epoch().0,
             end: region.fragments().end(),
-            payer: None,
+            ..AutoOperation::default()
         };
+        let queue = region.queue_for(work);
+        let used_at = region.used_at();
+        self.moving[work as usize].update(|all| all.plus(volume));
         if let Some(target) = &target {
-            target.quota[work as usize].update(|quota| quota.minus(volume));
-            target.in_flight[work as usize].update(|in_flight| in_flight.plus(volume));
+            target.quota[queue as usize].update(|quota| quota.minus(volume));
+            target.in_flight[queue as usize].update(|in_flight| in_flight.plus(volume));
         }
         self.in_flight[work as usize].update(|count| count + 1);
         let (this, partition) = (self.clone(), partition.clone());
         Some(async move {
             let result = this.ctx.call_file(Kind::AutoOperation, id.fid, &request).await;
             let regions = &this.in_flight[work as usize];
+            let has_moved = result.as_ref().is_ok_and(|reply: &AutoReply| reply.bytes > 0);
+            this.moving[work as usize].update(|all| all.minus(volume));
             if let Some(target) = target {
-                target.in_flight[work as usize].update(|in_flight| in_flight.minus(volume));
+                target.in_flight[queue as usize].update(|in_flight| in_flight.minus(volume));
+                if has_moved && work == Work::Purge {
+                    this.note_purge(used_at);
+                }
             }
             assert!(regions.get() > 0, "each region in flight is counted");
             regions.update(|count| count - 1);
-            let has_moved = result.as_ref().is_ok_and(|reply: &AutoReply| reply.bytes > 0);
             this.end_region(&partition, id, work, result);
             this.start_work(work);
             has_moved
@@ -326,7 +365,8 @@ impl Schedule {
         let query = FileStat { fid: fid.into(), ..FileStat::default() };
         let file: Result<FileState, Failure> =
             self.ctx.call_file(Kind::FileStat, fid, &query).await;
-        if file.is_ok_and(|file| !file.pinned)
+        let is_exempt = |file: FileState| file.pinned || work == Work::Purge && file.kept;
+        if file.is_ok_and(|file| !is_exempt(file))
             && let Some(hold) = self.remove(key)
         {
             hold.partition.set_file_exempt(fid, work, false);

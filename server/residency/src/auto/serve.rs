@@ -4,11 +4,12 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use bb_files::service::reader_open;
 use bb_partition::Partition;
 use bb_partition::file::FileRecord;
 use bb_partition::region::mutation::Range;
 use bb_proto::engine::{AutoOperation, AutoReply};
-use bb_proto::meta::{Residency as Kind, decode, encode};
+use bb_proto::meta::{BfsHandle, Residency as Kind, decode, encode};
 use bb_proto::{Code, Failure, Fid, RegionIndex, TruncateEpoch};
 use bb_transport::{Incoming, Response};
 
@@ -40,6 +41,13 @@ impl ResidencyService {
         if message.residency() == Kind::Purge && partition.file(fid).is_some_and(is_retained) {
             self.files.drops.release(&partition, fid).await?;
         }
+        let is_fill = message.bfs_handle.is_some();
+        let _hold = is_fill.then(|| self.files.evictions.hold(&partition, fid));
+        if let Some(bfs_handle) = &message.bfs_handle
+            && !self.prepare_fill(&partition, fid, bfs_handle).await?
+        {
+            return Ok(Response::body(encode(&AutoReply::default())));
+        }
         // The regions of a deleted file are about to be dropped.
         let Some(record) = partition.file(fid).filter(|record| !record.rare().dropping) else {
             return Ok(Response::body(encode(&AutoReply::default())));
@@ -47,6 +55,9 @@ impl ResidencyService {
         if record.is_unidentified() {
             let why = "the file's record was lost; see `bbadm data list`";
             return Err(Failure::new(Code::StaleFile, why));
+        }
+        if message.only_if_pinned && !record.rare().pinned && !record.is_kept() {
+            return Ok(Response::body(encode(&AutoReply::default())));
         }
         let start = u64::from(message.region).saturating_mul(1 << record.region_log2);
         let range = Range { start, end: start.saturating_add(1 << record.region_log2) };
@@ -68,8 +79,37 @@ impl ResidencyService {
         ended
             .map_err(|_| Failure::new(Code::Busy, "the operation is still running"))?
             .transpose()?;
-        let pinned = partition.file(fid).is_some_and(|record| record.rare().pinned);
+        let is_exempt = |record: FileRecord| {
+            record.rare().pinned || job.residency == Kind::Purge && record.is_kept()
+        };
+        let pinned = partition.file(fid).is_some_and(is_exempt);
         Ok(Response::body(encode(&AutoReply { pinned, bytes: job.bytes_done.get() })))
+    }
+
+    /// Returns whether the cache may load data of a file, which then has a record. The sync of a
+    /// writer must not wait behind that.
+    async fn prepare_fill(
+        &self,
+        partition: &Rc<Partition>,
+        fid: Fid,
+        bfs_handle: &BfsHandle,
+    ) -> Result<bool, Failure> {
+        if self.files.opens.has_writer(fid) {
+            return Ok(false);
+        }
+        let has_record =
+            partition.state().files.get(fid).is_some() && !partition.has_pending_removal(fid);
+        if has_record && self.ctx.shared.map().quotas.is_empty() {
+            return Ok(true);
+        }
+        let tick = self.ctx.shared.tick().0;
+        let found = self.ctx.bfs.stat(bfs_handle).await;
+        let found = found.map_err(|error| crate::error::from_bfs(&error, "stat"))?;
+        if found.links == 0 || self.quotas.is_full(found.gid) {
+            return Ok(false);
+        }
+        self.files.ensure_record(partition, &reader_open(bfs_handle.clone(), &found, tick)).await?;
+        Ok(true)
     }
 
     /// Submits the sync of a region, or of its whole file if that is small.

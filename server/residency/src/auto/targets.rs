@@ -12,18 +12,19 @@ use std::time::Duration;
 use bb_cluster::ClusterMap;
 use bb_partition::region::fragment_map::ExtentLocation;
 use bb_partition::region::mutation::RegionId;
-use bb_partition::region::queues::{Shelf, Work};
+use bb_partition::region::queues::{Queue, Shelf, Work};
 use bb_partition::{Partition, PartitionState};
 use bb_proto::engine::{Usage, Volume};
 use bb_proto::needs::{Need, NeedId, Store};
 use bb_proto::{DeviceId, PartitionId, PgDescriptor};
 use bb_runtime::Instant;
 
-use super::pressure::Pressure;
-use super::staged::Spared;
+use super::pressure::{Portion, Pressure};
 
 /// A rebuild or rebalancing moves blocks without a change of their regions, so shelves expire.
 const SHELF_LIFETIME: Duration = Duration::from_secs(300);
+/// A shorter shortage can be due to a node that has not reported its freed space yet.
+const LASTING_SHORTAGE: Duration = Duration::from_secs(2);
 /// Each choice looks at all shelves. A cluster needs about one for each slice.
 const SHELVES_MAX: usize = 64;
 /// The fragments that a shard may examine in vain between two reports.
@@ -36,10 +37,11 @@ const REGION_STEPS: u64 = 8;
 pub(super) struct Target {
     pub id: NeedId,
     pub pressure: Cell<Pressure>,
-    /// How much more of each kind of work may start before the next report.
-    pub quota: [Cell<Volume>; 2],
-    pub in_flight: [Cell<Volume>; 2],
-    pub spared: Spared,
+    /// How much more of each queue may start before the next report.
+    pub quota: [Cell<Volume>; 3],
+    pub in_flight: [Cell<Volume>; 3],
+    /// Since when the pressure has asked for data in use.
+    displaces_since: Cell<Option<Instant>>,
     /// Sorted.
     devices: RefCell<Vec<u32>>,
     nodes: RefCell<Vec<u32>>,
@@ -62,6 +64,15 @@ impl Target {
         }
     }
 
+    /// Notes the current pressure, and returns whether it has asked for data in use for a while.
+    pub fn note_pressure(&self, pressure: Pressure, now: Instant) -> bool {
+        self.pressure.set(pressure);
+        let since = self.displaces_since.get().unwrap_or(now);
+        let displaces = pressure.purge_in_use != Portion::default();
+        self.displaces_since.set(displaces.then_some(since));
+        now.since(since) >= LASTING_SHORTAGE
+    }
+
     /// Whether regions on this shelf may help.
     pub fn visits(&self, shelf: Shelf) -> bool {
         !self.skipped.borrow().contains(&shelf)
@@ -82,19 +93,31 @@ impl Target {
         }
     }
 
-    /// The data of `partitions` that may help. The default target counts all data.
-    pub fn candidates(&self, map: &ClusterMap, partitions: &[Rc<Partition>]) -> Usage {
-        let mut usage = Usage::default();
+    /// The data of `partitions` that may help. The default target counts all data. `moving` has left
+    /// the queues for each kind of work.
+    pub fn candidates(
+        &self,
+        map: &ClusterMap,
+        partitions: &[Rc<Partition>],
+        moving: [Volume; 2],
+    ) -> Usage {
+        let mut usage = Usage { releasable: moving[Work::Sync as usize], ..Usage::default() };
         for partition in partitions.iter().filter(|partition| self.covers(map, partition.id())) {
             let state = partition.state();
             let (queues, counts) = (state.regions.queues(), state.regions.totals());
+            let queued = |queue| queues.eligible(queue, |shelf| self.visits(shelf));
             let buffered = Volume { bytes: counts.bytes(), fragments: counts.fragments };
-            let elsewhere = queues.eligible(Work::Sync, |shelf| !self.visits(shelf));
-            let purgeable = queues.eligible(Work::Purge, |shelf| self.visits(shelf));
+            let elsewhere = queues.eligible(Queue::Dirty, |shelf| !self.visits(shelf));
+            let pending = Volume { bytes: counts.pending, fragments: 0 };
             usage.buffered = usage.buffered.plus(buffered);
             usage.unsynced = usage.unsynced.plus(queues.unsynced().minus(elsewhere));
-            usage.purgeable = usage.purgeable.plus(purgeable);
+            usage.releasable = usage.releasable.plus(queued(Queue::Dirty)).plus(pending);
+            usage.purgeable = usage.purgeable.plus(queued(Queue::Idle)).plus(queued(Queue::InUse));
+            usage.in_use = usage.in_use.plus(queued(Queue::InUse));
         }
+        // Part of the data in flight is pending already.
+        let syncable = usage.releasable.minus(usage.releasable.minus(usage.unsynced));
+        usage.releasable = syncable.plus(moving[Work::Purge as usize]);
         usage
     }
 
@@ -176,7 +199,6 @@ impl Targets {
             target.nodes.borrow_mut().clone_from(&need.nodes);
             self.all.borrow_mut().push(target);
         }
-        before.iter().for_each(|ended| ended.spared.release());
         self.by_footprint.borrow_mut().clear();
         self.steps.set(0);
     }

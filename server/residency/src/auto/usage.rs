@@ -134,6 +134,8 @@ pub(super) fn sum<'a>(reports: impl Iterator<Item = &'a Usage> + Clone, width: u
         total.buffered = total.buffered.plus(one.buffered);
         total.unsynced = total.unsynced.plus(one.unsynced);
         total.purgeable = total.purgeable.plus(one.purgeable);
+        total.in_use = total.in_use.plus(one.in_use);
+        total.releasable = total.releasable.plus(one.releasable);
         total.metadata_ppm = total.metadata_ppm.max(one.metadata_ppm);
     }
     let with_devices = reports.filter(|one| one.capacity_bytes > 0);
@@ -174,7 +176,7 @@ pub(super) fn measure(
         free_bytes: devices.clone().map(|(_, free)| free).sum(),
         metadata_ppm: levels.partitions_ppm.max(levels.block_tables_ppm),
         in_flight: schedule.in_flight(),
-        ..Target::default().candidates(&map, partitions)
+        ..Target::default().candidates(&map, partitions, schedule.moving())
     };
     for partition in partitions {
         let state = partition.state();
@@ -184,7 +186,7 @@ pub(super) fn measure(
     }
     let needs = schedule.targets().into_iter().map(|target| Need {
         id: target.id.clone(),
-        usage: target.candidates(&map, partitions),
+        usage: target.candidates(&map, partitions, schedule.moving()),
         ..Need::default()
     });
     let detail = UsageDetail { levels: Some(levels), needs: needs.collect(), has_needs: false };

@@ -88,6 +88,7 @@ impl BackingReader {
         if !self.ctx.is_settled(found.ctime_ns) {
             return Err(refusal("the file has just changed"));
         }
+        self.fills.note_miss(&file_state.miss(partition, request, id, range.len.into()));
         let permit = ReadPermit { bfs_handle: file_state.bfs_handle, version: version_of(&found) };
         Ok(Response::body(encode(&permit)))
     }

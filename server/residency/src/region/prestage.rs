@@ -29,7 +29,9 @@ use crate::partitions::{change, change_with_retry};
 use crate::region_request::RegionJob;
 
 /// Maximum number of groups in flight per region.
-const GROUPS_IN_FLIGHT: usize = 4;
+const GROUPS_IN_FLIGHT: usize = 8;
+/// A smaller range is never split to save space, because a second block costs each reader a request.
+const SPLIT_BYTES_MIN: u64 = 64 << 10;
 /// The first block of such a file is read alone. Parallel reads would each open the file, which
 /// takes longer than they do.
 const SMALL_FILE_BYTES_MAX: u64 = 1 << 20;
@@ -128,8 +130,8 @@ impl RegionRunner {
         failure.into_inner().map_or(Ok(bytes), Err)
     }
 
-    /// Prestages one range. It becomes one group, unless devices were lost since the range was
-    /// planned.
+    /// Prestages one range. It becomes one group, unless it would leave much of its block empty, or
+    /// devices were lost since the range was planned.
     async fn stage_range(
         &self,
         job: &RegionJob,
@@ -142,7 +144,10 @@ impl RegionRunner {
         while start < range.end {
             let geometry = self.groups.stage_geometry()?;
             let window = window_of(geometry);
-            let end = range.end.min((start / window + 1) * window);
+            let mut end = range.end.min((start / window + 1) * window);
+            if start == range.start && geometry.data() == 1 {
+                end = start + first_group_bytes(end - start);
+            }
             match self.stage_group(job, partition, geometry, Range { start, end }).await {
                 Ok(staged) => {
                     job.note_moved(staged);
@@ -246,6 +251,13 @@ impl RegionRunner {
     }
 }
 
+/// The bytes of a range that go into its first group of one block. The size of a block is a power
+/// of two, so the range takes two groups if that saves a quarter of the space.
+const fn first_group_bytes(len: u64) -> u64 {
+    let half = len.next_power_of_two() / 2;
+    if len > SPLIT_BYTES_MIN && len - half <= half / 2 { half } else { len }
+}
+
 /// Maximum number of data bytes in a group.
 pub(crate) fn window_of(geometry: Geometry) -> u64 {
     PgLayout::full(geometry, 14).data_bytes().min(PG_DATA_BYTES_MAX) as u64
@@ -287,4 +299,16 @@ fn windows(job: &RegionJob, partition: &Partition, window: u64) -> Vec<Range> {
         }
     }
     ranges
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn range_is_split_only_if_that_saves_a_quarter_of_its_block() {
+        let kib = [40, 64, 65, 96, 100, 175, 256, 769, 1024];
+        let first = kib.map(|kib| first_group_bytes(kib << 10) >> 10);
+        assert_eq!(first, [40, 64, 64, 64, 100, 128, 256, 769, 1024]);
+    }
 }

@@ -352,7 +352,7 @@ impl RegionRunner {
             else {
                 return Ok(false);
             };
-            let confirmed = ReadOptions { stale_is_missing: true };
+            let confirmed = ReadOptions { stale_is_missing: true, is_optional: false };
             result = self.groups.read(fid, &newer, from, len, confirmed).await;
         }
         let chunks = match result {

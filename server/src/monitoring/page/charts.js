@@ -2,7 +2,7 @@
 
 /** @import {History, Rates} from "./data.js" */
 import { byId, element, shape, update } from "./dom.js";
-import { count, duration, latency, named, share, throughput } from "./figures.js";
+import { count, duration, latency, named, throughput } from "./figures.js";
 
 const KEPT_MS = 3600000;
 /** A line is interrupted between samples that are further apart. A hidden tab polls once a minute. */
@@ -15,7 +15,6 @@ const AXES = {
     const unit = 10 ** Math.floor(Math.log10(Math.max(peak, 10)));
     return [0, 0.5, 1].map((part) => part * unit * Math.max(1, Math.ceil(peak / unit)));
   },
-  percent: () => [0, 50, 100],
   logarithmic: (peak) => [0, 1, 2].map((step) => 10 ** (step * Math.ceil(Math.log10(Math.max(peak, 100)) / 2))),
 };
 
@@ -31,7 +30,8 @@ const CHARTS = [
     series: { read: "device_read_bytes", written: "device_written_bytes" } },
   { id: "bfs", title: "Backing file system", axis: "bytes", format: throughput,
     series: { read: "bfs_read_bytes", written: "bfs_written_bytes" } },
-  { id: "cache", title: "Read cache of the clients", axis: "percent", format: share, series: { hits: "hit_percent" } },
+  { id: "cache", title: "Applications: source of reads", axis: "bytes", format: throughput,
+    series: { buffer: "hit_bytes", BFS: "miss_bytes" } },
 ];
 
 const period = /** @type {HTMLSelectElement} */ (byId("period"));

@@ -52,7 +52,9 @@ export type Status = {
   geometry: string;
   partitions: { all: number; healthy: number };
   unpublished_names: number;
-  bytes: { dirty: number; pending: number; clean: number; pinned: number };
+  bytes: { dirty: number; pending: number; clean: number; pinned: number; in_use: number };
+  /** How long automatically purged data had been unused. Null without a recent purge. */
+  purged_age_seconds: number | null;
   /** In percent. Negative means never. */
   thresholds: { sync: number; purge: number };
   rebuild: { text: string; pending: number; done: number; degraded_groups: number; after_seconds: number };

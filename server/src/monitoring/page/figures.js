@@ -56,7 +56,7 @@ export function named(names, values) {
     write_latency: of.write_us / of.timed_writes,
     flush_latency: of.flush_us / of.timed_flushes,
     metadata_latency: of.metadata_us / of.timed_metadata,
-    hit_percent: (100 * of.cache_hits) / of.timed_reads,
+    hit_percent: (100 * of.hit_bytes) / (of.hit_bytes + of.miss_bytes),
     operations: of.reads + of.writes + of.metadata_calls,
     device_operations: of.device_reads + of.device_writes,
     device_latency: (of.device_read_us + of.device_write_us) / (of.device_reads + of.device_writes),

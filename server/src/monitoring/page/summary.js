@@ -76,6 +76,9 @@ function showSpace(status) {
 
   const age = status.unsynced_seconds;
   byId("unsynced").textContent = age === null ? "" : `the oldest unsynced data is ${duration(age * 1000)} old`;
+  const unused = status.purged_age_seconds;
+  byId("in-use").textContent =
+    `${size(status.bytes.in_use)} in use${unused === null ? "" : ` · data is purged after ${duration(unused * 1000)} without use`}`;
 
   const { dirty, pending, clean } = status.bytes;
   const states = Object.entries({ dirty, pending, clean });

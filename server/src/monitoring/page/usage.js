@@ -22,7 +22,7 @@ const JOB_COLUMNS = [
   figure("ops/s", (row) => row.rates.operations, count),
   figure("read latency", (row) => row.rates.read_latency, latency),
   figure("write latency", (row) => row.rates.write_latency, latency),
-  figure("cache hits", (row) => row.rates.hit_percent, share),
+  figure("from the buffer", (row) => row.rates.hit_percent, share),
 ];
 
 /** @type {Column<Quota>[]} */

@@ -123,7 +123,8 @@ fn add_scrub(sum: &mut ScrubStatus, one: ScrubStatus) {
 
 fn add_engine(sum: &mut EngineStatus, one: EngineStatus) {
     add!(sum, one; pinned_bytes, operations, synced_bytes, purged_bytes, paused_files);
-    add!(sum, one; prestage_bytes);
+    add!(sum, one; prestage_bytes, filled_bytes, in_use_bytes);
+    sum.purged_age_seconds = sum.purged_age_seconds.into_iter().chain(one.purged_age_seconds).min();
     sum.paused.extend(one.paused);
 }
 
@@ -132,6 +133,15 @@ mod tests {
     use bb_proto::engine::OperationEntry;
 
     use super::*;
+
+    #[test]
+    fn purge_age_is_the_minimum_of_the_shards_that_have_one() {
+        let mut sum = EngineStatus::default();
+        for purged_age_seconds in [Some(9), Some(5), None, Some(7)] {
+            add_engine(&mut sum, EngineStatus { purged_age_seconds, ..EngineStatus::default() });
+        }
+        assert_eq!(sum.purged_age_seconds, Some(5));
+    }
 
     #[test]
     fn pages_of_the_operation_list_skip_no_operation() {

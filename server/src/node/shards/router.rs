@@ -13,6 +13,7 @@ use bb_context::shard_id::shard_of;
 use bb_files::WHOLE_NODE;
 use bb_mutants::Mutant;
 use bb_proto::cluster::{ReplicaStatus, ReplicateReply, put_replicate, take_replicate};
+use bb_proto::keep::KeepSurveyReply;
 use bb_proto::kind::Scope;
 use bb_proto::lost::LostList;
 use bb_proto::meta::{Done, decode, encode};
@@ -139,6 +140,7 @@ impl Router {
             Kind::RebalancePoll => boxed(|| self.all(request, RebalanceReport::sum)),
             Kind::Accounting => boxed(|| self.all(request, bb_namespace::accounting::merge)),
             Kind::PinnedSpace => boxed(|| self.all(request, PinnedSpace::sum)),
+            Kind::KeepSurvey => boxed(|| self.all(request, KeepSurveyReply::sum)),
             Kind::GroupUsage => boxed(|| self.all(request, GroupUsageReply::sum)),
             Kind::TreeBarrier | Kind::RefuseWrites | Kind::Rotation => {
                 boxed(|| self.all(request, |_: Vec<Done>| Done {}))

@@ -3,6 +3,7 @@
 
 mod appends;
 mod background;
+mod cache;
 mod claims;
 mod directory_leases;
 mod domains;
@@ -13,6 +14,7 @@ mod fencing;
 mod former_primary;
 mod handles;
 mod handover;
+mod keeps;
 mod links;
 mod lost;
 mod mounts_and_logs;

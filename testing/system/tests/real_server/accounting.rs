@@ -4,14 +4,15 @@ use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 
 use bb_client::{BatchJob, ClientOptions};
-use bb_testkit::ServerSpec;
+use bb_testkit::{ServerSpec, clock};
 use serde_json::{Value, json};
 
-use crate::support::cluster::{server, spec};
+use crate::metrics::{get, sum, with_metrics};
+use crate::support::cluster::{server, single, spec};
 use crate::support::mount::{TestMount, can_mount, output_of};
 use crate::support::munged::Munged;
 use crate::support::programs::{Programs, preloaded};
-use crate::support::{TestCluster, not_run, write};
+use crate::support::{TestCluster, bytes, not_run, read, write};
 
 fn parsed(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))
@@ -107,6 +108,42 @@ fn real_jobs_add_up_over_libraries_shards_and_servers() {
     cluster.kill(2);
     let job = stats(&cluster, &["30"]);
     assert_eq!((&job["bytes"]["written"], &job["partial"]), (&json!(40_000), &json!(false)));
+}
+
+#[test]
+fn reads_count_for_their_source_in_job_stats_top_and_the_metrics() {
+    const MIB: usize = 1 << 20;
+    let cluster = TestCluster::started(with_metrics(single(64)));
+    let files = [("/cold", bytes(1, MIB)), ("/staged", bytes(2, 3 * MIB))];
+    for (path, data) in &files {
+        fs::write(cluster.bfs().join(&path[1..]), data).expect("written");
+    }
+    cluster.bbctl_ok(&["prestage", "/staged"]);
+    let batch_job = Some(BatchJob { id: "40".to_owned(), step: None });
+    let client = cluster.client_with(ClientOptions { batch_job, ..Default::default() });
+    for (path, data) in &files {
+        assert!(read(&client, path) == *data, "{path}");
+    }
+    client.disconnect().expect("reports its usage");
+
+    // The rates of a job cover only the last seconds, so this comes first.
+    let mut top = cluster.client_command("bbadm");
+    top.args(["top", "--count", "1", "--interval", "0.1", "--by", "job", "--json"]);
+    let row = parsed(&output_of(&mut top))["jobs"][0].take();
+    assert!(row["hit_bytes"] == 3 * MIB && row["miss_bytes"] == MIB, "{row}");
+    assert_eq!(row["buffer_hit_percent"], 75.0, "{row}");
+
+    let job = stats(&cluster, &["40"]);
+    assert_eq!(job["read_from"], json!({ "buffer": 3 * MIB, "backing": MIB }));
+    let text = cluster.bbctl_ok(&["job", "stats", "40"]);
+    assert!(text.contains(" 75 ") && text.contains("MiB from the backing file system"), "{text}");
+
+    let is_counted = || {
+        let scrape = get(&cluster.servers[0], "/metrics");
+        let mib = |source| sum(&scrape, "client_read_bytes_total", source) / MIB as f64;
+        Ok(mib("source=\"buffer\"") == 3.0 && mib("source=\"backing\"") == 1.0)
+    };
+    clock::wait("a new sample", 30, is_counted).expect("the prestage is no miss");
 }
 
 /// Functions for the scripts. Other users may not be able to reach the target directory. Carol is in

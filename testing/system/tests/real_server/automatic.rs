@@ -1,4 +1,4 @@
-//! Automatic sync and purge, `bbctl ops`, `bbadm cluster flush` and auto-prestage.
+//! Automatic sync and purge, `bbctl ops`, `bbadm cluster flush` and `auto-prestage`.
 
 use std::fs;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
@@ -127,24 +127,16 @@ fn real_finished_operations_name_their_files() {
 }
 
 #[test]
-fn real_auto_prestage_is_switched_per_directory() {
+fn real_auto_prestage_command_switches_the_read_cache_on() {
     let cluster = TestCluster::started(single(64));
-    let data = bytes(1, 1 << 20);
-    fs::create_dir_all(cluster.bfs().join("in/sub")).expect("created");
-    std::os::unix::fs::symlink("in", cluster.bfs().join("link")).expect("linked");
-    for name in ["in/sub/f", "other"] {
-        fs::write(cluster.bfs().join(name), &data).expect("written");
-    }
-    assert_output(&admin(&cluster, "auto-prestage /link/sub"), 1, "'/link' is a symbolic link");
-    assert_output(&admin(&cluster, "auto-prestage /other /missing /in/"), 1, "Not a directory");
-    assert_eq!(admin_json(&cluster, "auto-prestage"), json!({"directories": ["/in"]}));
-    let client = cluster.client(30);
-    assert!(read(&client, "/other") == data && read(&client, "/link/sub/f") == data);
-    cluster.wait("the prestage", 30, |status| status["bytes"]["clean"] == data.len());
-    let held = client.open(b"/in/sub/f", libc::O_RDONLY, 0).expect("opened").fragment_statistics();
-    assert_eq!(held.expect("counted").bytes.unwrap_or_default().clean, data.len() as u64);
-    assert_output(&admin(&cluster, "auto-prestage --off /in/sub"), 1, "not in the list");
-    assert_eq!(admin_json(&cluster, "auto-prestage --off /in"), json!({"directories": []}));
+    let is_on = || admin_json(&cluster, "get")["read-cache"].clone();
+    assert_eq!(is_on(), true);
+    assert_output(&admin(&cluster, "auto-prestage --off /in"), 1, "set read-cache off");
+    assert_output(&admin(&cluster, "set read-cache off"), 0, "read-cache is off");
+    assert_output(&admin(&cluster, "auto-prestage"), 0, "covers all directories");
+    assert_eq!(is_on(), false);
+    assert_output(&admin(&cluster, "auto-prestage /in"), 0, "covers all directories");
+    assert_eq!(is_on(), true);
 }
 
 #[test]

@@ -55,7 +55,7 @@ fn real_direct_changes_are_noticed_and_ctime_alone_is_no_conflict() {
 }
 
 #[test]
-fn real_prestage_reads_afresh_unless_told_to_keep() {
+fn real_repeated_prestage_reads_nothing_again() {
     let cluster = TestCluster::started(single(64));
     fs::write(cluster.path("bfs/f"), bytes(1, 500_000)).expect("writes");
     let bytes_written = || {
@@ -68,7 +68,7 @@ fn real_prestage_reads_afresh_unless_told_to_keep() {
     cluster.bbctl_ok(&["prestage", "-K", "/f"]);
     assert_eq!(bytes_written(), once);
     cluster.bbctl_ok(&["prestage", "/f"]);
-    assert!(bytes_written() >= once + 500_000);
+    assert_eq!(bytes_written(), once);
     assert!(read(&cluster.client(30), "/f") == bytes(1, 500_000));
 }
 
@@ -94,7 +94,10 @@ fn real_prestage_of_a_sparse_file_larger_than_the_buffer_loads_nothing() {
     let cluster = TestCluster::started(single(64));
     File::create(cluster.path("bfs/f")).and_then(|file| file.set_len(1 << 40)).expect("extends");
     let prestage = cluster.bbctl(&["prestage", "/f"]);
-    assert!(String::from_utf8_lossy(&prestage.stderr).contains("holes included"), "{prestage:?}");
+    assert!(
+        String::from_utf8_lossy(&prestage.stderr).contains("does not fit: 0 B of 1"),
+        "{prestage:?}"
+    );
     assert_eq!(json(&cluster, &["frag-stat", "/f"])["clean"], 0);
 }
 

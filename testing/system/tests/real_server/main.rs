@@ -37,6 +37,7 @@ mod full;
 mod identity;
 mod ime;
 mod inspect;
+mod keep;
 mod large_devices;
 mod load;
 mod lost;

@@ -19,8 +19,9 @@ use crate::support::{TestCluster, bytes, not_run, read, write};
 const FILE_BYTES: usize = 8 << 20;
 /// The name of a device file, and the id of a job.
 const MARKUP: &str = "<img src=x onerror=\"document.title='run'\">";
-/// Metrics that need SMART data, or a throttled call.
-const CONDITIONAL: [&str; 5] = [
+/// Metrics that need SMART data, a throttled call, or an automatic purge.
+const CONDITIONAL: [&str; 6] = [
+    "burstbay_auto_purged_age_seconds",
     "burstbay_qos_throttled_seconds_total",
     "burstbay_device_critical_warning",
     "burstbay_device_media_errors_total",

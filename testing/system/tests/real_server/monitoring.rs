@@ -119,7 +119,7 @@ fn top_and_ime_monitor_report_traffic_and_a_dead_server() {
 
     let text = top(&cluster, "--count 2").output().expect("starts");
     assert!(!text.stdout.contains(&0x1b));
-    assert_eq!(words(&text).matches("bfs-queue synced purged paused 1 0 0 8.0M").count(), 2);
+    assert_eq!(words(&text).matches("purge-age synced purged paused 1 0 0 8.0M").count(), 2);
 
     let users = words(&top(&cluster, "--count 1 --by user --sort hit%").output().expect("starts"));
     let user = nix::unistd::User::from_uid(nix::unistd::geteuid()).expect("a user database");

@@ -11,18 +11,18 @@ use crate::support::cluster::{server, spec};
 use crate::support::munged::Munged;
 use crate::support::{TestCluster, not_run};
 
-const ROOT: u32 = 0;
+pub const ROOT: u32 = 0;
 const ADMIN: u32 = 4241;
-const ANN: u32 = 4242;
-const BEN: u32 = 4243;
+pub const ANN: u32 = 4242;
+pub const BEN: u32 = 4243;
 
-struct Site {
-    cluster: TestCluster,
-    munged: Munged,
+pub struct Site {
+    pub cluster: TestCluster,
+    pub munged: Munged,
 }
 
 impl Site {
-    fn start(name: &str) -> Option<Self> {
+    pub fn start(name: &str) -> Option<Self> {
         let munged = Munged::start(name).map_err(|missing| not_run(&missing)).ok()?;
         let tables = format!("{}admin_group = {ADMIN}\n", munged.section("cluster.key"));
         let cluster = TestCluster::started(spec(vec![ServerSpec { tables, ..server(4, 64) }]));
@@ -34,7 +34,7 @@ impl Site {
         Some(Self { cluster, munged })
     }
 
-    fn mkdir(&self, path: &str, owner: u32, mode: u32) {
+    pub fn mkdir(&self, path: &str, owner: u32, mode: u32) {
         let path = self.cluster.bfs().join(path);
         fs::create_dir(&path).expect("creates");
         chown(&path, Some(owner), Some(owner)).expect("sets");
@@ -43,7 +43,7 @@ impl Site {
 
     /// Runs a command line that must exit with `status`. Returns its output and its errors.
     #[track_caller]
-    fn run(&self, user: u32, status: i32, line: &str) -> String {
+    pub fn run(&self, user: u32, status: i32, line: &str) -> String {
         let (program, arguments) = line.split_once(' ').expect("has arguments");
         let mut command = Command::new(self.munged.path(program));
         command.args(["--server", self.cluster.address()]).args(arguments.split(' '));
@@ -66,15 +66,13 @@ fn real_listings_show_private_paths_only_to_their_owners_and_administrators() {
     site.run(ANN, 0, "bbctl tree cached /public");
     for path in ["/ben/ann/secret", "/public"] {
         site.run(ROOT, 0, &format!("bbadm qos set --path {path} --bandwidth 1GiB"));
-        site.run(ROOT, 0, &format!("bbadm cluster auto-prestage {path}"));
     }
 
-    for line in ["bbctl tree list", "bbctl qos", "bbadm events", "bbadm cluster auto-prestage"] {
+    for line in ["bbctl tree list", "bbctl qos", "bbadm events"] {
         let shown = site.run(BEN, 0, line);
         assert!(!shown.contains("secret"), "{line}: {shown}");
     }
-    for line in ["bbctl tree list", "bbadm qos list", "bbadm events", "bbadm cluster auto-prestage"]
-    {
+    for line in ["bbctl tree list", "bbadm qos list", "bbadm events"] {
         for user in [ROOT, ADMIN] {
             assert!(site.run(user, 0, line).contains("/ben/ann/secret"), "{line}");
         }

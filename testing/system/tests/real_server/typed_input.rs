@@ -107,5 +107,5 @@ fn stage_in_warns_about_evicted_input(cluster: &TestCluster) {
             while IFS=\' read -r _ path state && [[ $state != *done* ]]; do :; done
             bbctl purge "$path"; cat
         }"#;
-    expect(cluster, script, 0, &["no longer holds 2 B of 1 input file"]);
+    expect(cluster, script, 0, &["are in the buffer; the rest will be read"]);
 }

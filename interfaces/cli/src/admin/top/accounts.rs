@@ -231,6 +231,8 @@ impl Activity {
                 object[name] = json!(total);
                 object[format!("{name}_per_s")] = number(line.rates.map(|all| all[at]));
             }
+            object["hit_bytes"] = json!(line.total.hit_bytes);
+            object["miss_bytes"] = json!(line.total.miss_bytes);
             add_timing(&mut object, &line.recent);
             object["idle_ms"] = json!(line.total.last_age_ms);
             object

@@ -1,13 +1,20 @@
 //! Formats a figure for a table. An unknown figure is `-`.
 
 use bb_health::rates::Rates;
-use bb_proto::activity::Timed;
+use bb_proto::activity::{Counter, Timed};
 
 use crate::admin::table::short;
 
 /// The columns of [`timing`].
-pub const TIMING_COLUMNS: [(&str, usize); 5] =
-    [("r-lat", 5), ("w-lat", 5), ("f-lat", 5), ("m-lat", 5), ("hit%", 4)];
+pub const TIMING_COLUMNS: [(&str, usize); 7] = [
+    ("r-lat", 5),
+    ("w-lat", 5),
+    ("f-lat", 5),
+    ("m-lat", 5),
+    ("hit%", 4),
+    ("miss", 5),
+    ("local%", 6),
+];
 
 /// A text, and the figure by which it is sorted.
 pub struct Cell {
@@ -48,6 +55,18 @@ pub fn seconds(ms: u64) -> Cell {
     Cell { text: format!("{}s", ms / 1_000), value: Some(ms as f64) }
 }
 
+/// Formats seconds in the largest unit of which there are at least two: `90s`, `5m`, `36h`, `14d`.
+pub fn age(seconds: Option<u64>) -> Cell {
+    let text = match seconds {
+        None => "-".to_owned(),
+        Some(seconds @ ..120) => format!("{seconds}s"),
+        Some(seconds @ 120..7_200) => format!("{}m", seconds / 60),
+        Some(seconds @ 7_200..172_800) => format!("{}h", seconds / 3_600),
+        Some(seconds) => format!("{}d", seconds / 86_400),
+    };
+    Cell { text, value: seconds.map(|seconds| seconds as f64) }
+}
+
 #[expect(clippy::cast_possible_truncation, reason = "the fraction of a byte does not matter")]
 pub fn throughput(bytes_per_s: Option<f64>) -> Cell {
     cell(bytes_per_s, |value| short(value as u64))
@@ -63,10 +82,12 @@ pub fn latency(us: Option<f64>) -> Cell {
     cell(us, |us| scaled(us, ["us", "ms", "s"]))
 }
 
-/// The latencies and the cache hits of applications.
+/// The latencies of applications, and the sources of their reads.
 pub fn timing(rates: &Rates) -> impl Iterator<Item = Cell> + use<> {
     let latencies = Timed::ALL.map(|class| latency(rates.latency_us(class)));
-    latencies.into_iter().chain([percent(rates.hit_percent())])
+    let hits = rates.hit_percent();
+    let misses = throughput(hits.map(|_| rates.get(Counter::MissBytes)));
+    latencies.into_iter().chain([percent(hits), misses, percent(rates.local_percent())])
 }
 
 /// Each unit is a thousand times the one before. The limits allow for rounding.

@@ -33,12 +33,15 @@ fn applications_object(rates: &Rates) -> Value {
     object
 }
 
-/// Adds the latencies and the cache hits of applications to `object`.
+/// Adds the latencies of applications and the sources of their reads to `object`.
 pub fn add_timing(object: &mut Value, rates: &Rates) {
     for (name, class) in ["read", "write", "flush", "metadata"].into_iter().zip(Timed::ALL) {
         object[format!("{name}_latency_us")] = number(rates.latency_us(class));
     }
-    object["cache_hit_percent"] = number(rates.hit_percent());
+    object["cache_hit_percent"] = number(rates.local_percent());
+    object["buffer_hit_percent"] = number(rates.hit_percent());
+    object["hit_bytes_per_s"] = number(Some(rates.get(Counter::HitBytes)));
+    object["miss_bytes_per_s"] = number(Some(rates.get(Counter::MissBytes)));
 }
 
 /// An element of `nodes`.
@@ -65,6 +68,7 @@ fn usage_object(usage: &Usage) -> Value {
         "clean_bytes": usage.clean_bytes,
         "deletable_bytes": usage.deletable_bytes,
         "pinned_bytes": usage.pinned_bytes,
+        "in_use_bytes": usage.in_use_bytes,
         "cpu_percent": number(usage.cpu_percent),
         "memory_bytes": usage.memory_bytes,
         "engine": {
@@ -72,6 +76,8 @@ fn usage_object(usage: &Usage) -> Value {
             "paused_files": usage.paused_files,
             "synced_bytes_per_s": number(usage.synced_bytes_per_s),
             "purged_bytes_per_s": number(usage.purged_bytes_per_s),
+            "filled_bytes_per_s": number(usage.filled_bytes_per_s),
+            "purged_age_seconds": usage.purged_age_seconds,
         },
         "bfs": {
             "read_bytes_per_s": number(usage.bfs_read_bytes_per_s),

@@ -62,6 +62,9 @@ Columns (\"-\" means unknown, or no operation in the interval):
                bytes per second from and to the backing file system
   bfs/s, bfs-lat, bfs-queue
                calls on it per second, their mean duration, and calls in progress
+  in-use       clean bytes that are in use, and are purged last
+  filled       bytes per second that the read cache loads
+  purge-age    how long automatically purged data had been unused
   synced, purged
                bytes per second of automatic sync and purge
   paused       files whose automatic sync is paused after an error
@@ -72,7 +75,9 @@ Columns of \"apps\" and with --by (the calls of applications, without parity):
                reads, writes and metadata operations per second
   r-lat, w-lat, f-lat, m-lat
                mean latency of reads, writes, fsync and close, and metadata requests
-  hit%         share of reads that a client served from its memory
+  hit%         share of the bytes read that came from the buffer
+  miss         bytes per second that came from the backing file system instead
+  local%       share of reads that a client served from its memory
   all-read, all-write, all-meta
                the totals that the servers hold
   idle         time since the last call

@@ -4,7 +4,7 @@ use bb_health::rates::Rates;
 use bb_proto::activity::Counter;
 
 use super::cells::{
-    Cell, TIMING_COLUMNS, bytes, count, latency, percent, rate, throughput, timing,
+    Cell, TIMING_COLUMNS, age, bytes, count, latency, percent, rate, throughput, timing,
 };
 use super::figures::{Device, Node, Snapshot, Space, Usage};
 use super::rates::IoRates;
@@ -43,6 +43,7 @@ fn tables(snapshot: &Snapshot) -> [Table; 3] {
     let sums = usize::from(total.is_some());
     let data = [("dirty", 5), ("pending", 7), ("clean", 5), ("pinned", 6), ("ops", 4)];
     let bfs = [("bfs-read", 8), ("bfs-write", 9), ("bfs/s", 5), ("bfs-lat", 7), ("bfs-queue", 9)];
+    let cache = [("in-use", 6), ("filled", 6), ("purge-age", 9)];
     let engine = [("synced", 6), ("purged", 6), ("paused", 6)];
     let device = [("now", 3), ("free", 5), ("free%", 5), ("name", 4)];
     [
@@ -54,7 +55,7 @@ fn tables(snapshot: &Snapshot) -> [Table; 3] {
         .with_fixed(sums),
         Table::new(
             1,
-            &[&[("node", 4)], &data, &bfs, &engine],
+            &[&[("node", 4)], &data, &bfs, &cache, &engine],
             nodes().map(|(node, usage)| data_row(node, usage)),
         )
         .with_fixed(sums),
@@ -130,6 +131,9 @@ fn data_row(node: Option<&Node>, usage: &Usage) -> Row {
         rate(usage.bfs_calls.ops_per_s),
         latency(usage.bfs_calls.latency_us()),
         count(usage.bfs_in_flight),
+        bytes(usage.in_use_bytes),
+        throughput(usage.filled_bytes_per_s),
+        age(usage.purged_age_seconds),
         throughput(usage.synced_bytes_per_s),
         throughput(usage.purged_bytes_per_s),
         count(usage.paused_files),

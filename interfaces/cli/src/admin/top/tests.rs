@@ -79,6 +79,9 @@ pub fn loaded(seconds: u64) -> ClusterView {
             synced_bytes: 16 * MIB * seconds,
             purged_bytes: MIB * seconds,
             paused_files: 1,
+            filled_bytes: 2 * MIB * seconds,
+            in_use_bytes: 8 * MIB,
+            purged_age_seconds: (node > 1).then_some(node as u64 * 3_600),
             ..EngineStatus::default()
         });
     }
@@ -137,10 +140,14 @@ fn rates_use_the_servers_clock_and_add_up_over_devices_and_nodes() {
     assert_eq!(object["total"]["bfs"], bfs);
     let engine = json!({
         "operations": 12, "paused_files": 3, "synced_bytes_per_s": (48 * MIB) as f64,
-        "purged_bytes_per_s": (3 * MIB) as f64,
+        "purged_bytes_per_s": (3 * MIB) as f64, "filled_bytes_per_s": (6 * MIB) as f64,
+        "purged_age_seconds": 7_200,
     });
     assert_eq!(object["total"]["engine"], engine);
     assert_eq!(object["total"]["pinned_bytes"], 21 * MIB);
+    assert_eq!(object["total"]["in_use_bytes"], 24 * MIB);
+    let text = words(&Page::from(&steady()).text());
+    assert!(text.contains(" 24M 6.0M 2h 48M ") && text.contains(" 8.0M 2.0M - 16M "), "{text}");
 }
 
 #[test]
@@ -271,7 +278,7 @@ fn every_small_size_draws_and_a_larger_one_shows_everything_again() {
         }
         drawn(&mut screen, width, height);
     }
-    assert_eq!(drawn(&mut screen, 120, 40), drawn(&mut Screen::new(&snapshot), 120, 40));
+    assert_eq!(drawn(&mut screen, 140, 40), drawn(&mut Screen::new(&snapshot), 140, 40));
 }
 
 #[test]
@@ -286,8 +293,13 @@ fn latency_and_cache_hits_are_weighted_over_nodes_and_skip_a_restarted_one() {
     let (view, mut history) = (loaded(10), History::default());
     let mut poll = |seconds: u64| {
         let node = |node: u32, incarnation, [reads, us, hits]: [u64; 3]| {
-            let counts =
-                [(Counter::TimedReads, reads), (Counter::ReadUs, us), (Counter::CacheHits, hits)];
+            let counts = [
+                (Counter::TimedReads, reads),
+                (Counter::ReadUs, us),
+                (Counter::CacheHits, hits),
+                (Counter::HitBytes, reads * 3 * MIB),
+                (Counter::MissBytes, reads * MIB),
+            ];
             let activity = NodeActivity {
                 incarnation,
                 sampled_ns: seconds * 1_000_000_000,
@@ -306,7 +318,10 @@ fn latency_and_cache_hits_are_weighted_over_nodes_and_skip_a_restarted_one() {
     let snapshot = poll(12);
     let total = &json::object(&snapshot)["total"];
     assert!(total["cpu_percent"] == 300.0 && total["memory_bytes"] == 3 * MIB, "{total}");
-    assert_eq!(drawn(&mut Screen::new(&snapshot), 80, 24)[2], "all 0 0 0 0 0 100us - - - 80");
+    assert_eq!(
+        drawn(&mut Screen::new(&snapshot), 80, 24)[2],
+        "all 0 0 0 0 0 100us - - - 75 100M 80"
+    );
 }
 
 #[test]

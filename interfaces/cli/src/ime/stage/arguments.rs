@@ -14,7 +14,8 @@ Names are literal: wildcards, ~ and variables are not expanded.
 
 Each line of a policy file has a keyword and one or more names: IN for ime-stage-in.sh, and SYNC, \
 PURGE, RETAIN or DISCARD for ime-stage-out.sh. CACHE_TREE and WRITE_BACK_TREE make a directory a \
-tree from the stage-in to the stage-out; see `bbctl tree`. Keywords may have any letter case. Put a name with \
+tree from the stage-in to the stage-out; see `bbctl tree`. KEEP has one directory and an optional \
+time, such as 14d; see `bbctl keep`. Keywords may have any letter case. Put a name with \
 spaces in single or double quotes. A word that starts with # starts a comment.
 
 The command connects to the servers by itself and needs no mount. ime-environment-variables(7) \

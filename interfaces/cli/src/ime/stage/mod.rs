@@ -6,17 +6,15 @@
 //! | `policy` | the syntax of policy files and directives |
 //! | `sources` | reading those, and finding all mistakes |
 //! | `plan` | the keyword of each file, if names overlap |
-//! | `trees` | starting and ending trees |
+//! | `trees` | starting and ending trees, and starting keeps |
 //! | `messages` | the limit on messages about a policy |
 //! | `check` | `--check` without a cluster |
-//! | `resident` | the check at the end of a stage-in |
 
 mod arguments;
 mod check;
 pub mod messages;
 mod plan;
 pub mod policy;
-mod resident;
 mod sources;
 mod trees;
 
@@ -61,7 +59,7 @@ impl Tool for StageIn {
         self.options.run(
             Self::NAME,
             &arguments,
-            |keyword| keyword == Keyword::In || keyword.is_tree(),
+            |keyword| keyword == Keyword::In || keyword.is_tree() || keyword.is_keep(),
             false,
         )
     }
@@ -97,7 +95,7 @@ impl Tool for StageOut {
         self.options.run(
             Self::NAME,
             &self.arguments(),
-            |keyword| keyword != Keyword::In,
+            |keyword| keyword != Keyword::In && !keyword.is_keep(),
             !self.no_discard,
         )
     }
@@ -160,12 +158,14 @@ impl Options {
     ) {
         let (trees, items): (Vec<_>, Vec<_>) =
             items.into_iter().partition(|it| it.keyword.is_tree());
+        let (keeps, items): (Vec<_>, Vec<_>) =
+            items.into_iter().partition(|item| item.keyword.is_keep());
         let mut plan = plan::make(session, &items).await;
         if is_stage_in {
-            let loaded = self.apply(session, &plan, Residency::Prestage, &[Keyword::In]).await;
-            resident::warn_if_evicted(session, &Vec::from_iter(loaded.iter().map(Vec::as_slice)))
-                .await;
-            return trees::start(session, &trees, self.verbose).await;
+            self.apply(session, &plan, Residency::Prestage, &[Keyword::In]).await;
+            // The tree of a keep would prevent the trees inside it.
+            trees::start(session, &trees, self.verbose).await;
+            return trees::keep(session, &keeps, self.verbose).await;
         }
         if !discards {
             plan.removals.clear();
@@ -228,7 +228,8 @@ impl Options {
         };
         let walker = |root: &[u8]| -> Entries<'_> { walker(root) };
         let task = Task {
-            keep: true,
+            // The job can still run.
+            must_fit: false,
             walker: Some(&walker),
             watcher: Some(&watcher),
             ..Task::new(residency)

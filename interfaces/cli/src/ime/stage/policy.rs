@@ -7,6 +7,7 @@ use std::fmt;
 
 use bb_client::config::excerpt;
 use bb_proto::bb_conf::{TYPOGRAPHIC_QUOTES, plain_text};
+use bb_proto::keep::DEFAULT_SECONDS;
 
 use super::messages::Messages;
 use crate::output;
@@ -38,6 +39,8 @@ pub enum Keyword {
     Cache,
     /// Make it a write-back tree from the stage-in to a successful stage-out.
     WriteBack,
+    /// Keep the directory in the buffer for this many seconds from the stage-in on.
+    Keep(u64),
 }
 
 impl Keyword {
@@ -46,11 +49,17 @@ impl Keyword {
         matches!(self, Self::Cache | Self::WriteBack)
     }
 
+    /// True for `KEEP`.
+    pub const fn is_keep(self) -> bool {
+        matches!(self, Self::Keep(_))
+    }
+
     fn parse(word: &[u8]) -> Option<Self> {
         let all = [
             Self::In,
             Self::Cache,
             Self::WriteBack,
+            Self::Keep(DEFAULT_SECONDS),
             Self::Sync,
             Self::Purge,
             Self::Retain,
@@ -70,6 +79,7 @@ impl fmt::Display for Keyword {
             Self::In => "IN",
             Self::Cache => "CACHE_TREE",
             Self::WriteBack => "WRITE_BACK_TREE",
+            Self::Keep(_) => "KEEP",
         })
     }
 }
@@ -297,7 +307,8 @@ fn is_near(word: &[u8], known: &[u8]) -> bool {
     word.len().abs_diff(known.len()) <= 1 && strsim::generic_damerau_levenshtein(word, known) <= 1
 }
 
-/// Only capitals count, because `async` and `retrain` are likely names. IN is too short to judge.
+/// Only capitals count, because `async` and `retrain` are likely names. IN and KEEP are too short to
+/// judge.
 fn misspelt_keyword(word: &[u8]) -> Option<&'static str> {
     let known = ["SYNC", "PURGE", "RETAIN", "DISCARD", "CACHE_TREE", "WRITE_BACK_TREE"];
     known.into_iter().find(|keyword| is_near(word, keyword.as_bytes()))
@@ -344,7 +355,7 @@ fn statement(
     if keyword.is_none() && !(symbols.is_some() && shown.eq_ignore_ascii_case(POLICY)) {
         let last = if symbols.is_some() { ", DISCARD or POLICY" } else { " or DISCARD" };
         return Err(format!(
-            "unknown keyword '{shown}'; use IN, CACHE_TREE, WRITE_BACK_TREE, SYNC, PURGE, RETAIN{last}"
+            "unknown keyword '{shown}'; use IN, CACHE_TREE, WRITE_BACK_TREE, KEEP, SYNC, PURGE, RETAIN{last}"
         ));
     }
     let Some((_, before_last)) = names.split_last() else {
@@ -354,8 +365,11 @@ fn statement(
     for (index, word) in before_last.iter().enumerate() {
         // `DISCARD a SYNC b` must not remove b. In `PURGE in out`, however, `in` is a name.
         let label = word.bare.split(|byte| *byte == b':').next().unwrap_or_default();
-        let stands_out = discards || label.iter().all(u8::is_ascii_uppercase);
-        if stands_out && Keyword::parse(label).is_some() {
+        // `keep` is an ordinary word too, which `starts_remark` judges.
+        let stands_out = |other: Keyword| {
+            discards && !other.is_keep() || label.iter().all(u8::is_ascii_uppercase)
+        };
+        if Keyword::parse(label).is_some_and(stands_out) {
             let word = word.shown();
             return Err(format!("the keyword {word} must start a line; quote it if it is a name"));
         }
@@ -379,7 +393,20 @@ fn statement(
         Some(symbols) => substitute(&word.text, symbols),
         None => Ok(word.text.clone()),
     };
+    if let (Some(Keyword::Keep(_)), [directory, time @ ..]) = (keyword, names)
+        && !time.is_empty()
+    {
+        return Ok((Some(Keyword::Keep(keep_seconds(time)?)), vec![text(directory)?]));
+    }
     Ok((keyword, names.iter().map(text).collect::<Result<_, _>>()?))
+}
+
+/// The words after the directory of `KEEP`, such as `14d` or `14 days`.
+fn keep_seconds(time: &[Word]) -> Result<u64, String> {
+    let text = time.iter().map(Word::shown).collect::<Vec<_>>().join(" ");
+    crate::keep::parse_duration(&text).map_err(|why| {
+        format!("KEEP takes one directory and a time, but '{}' follows; {why}", excerpt(&text))
+    })
 }
 
 /// Splits a line up to its comment, and removes the quotes.
@@ -483,6 +510,14 @@ mod tests {
             assert_eq!(summary(&policy), expected);
             assert_eq!(policy.names[2].1.origin, "p:4: ");
         }
+    }
+
+    #[test]
+    fn keep_takes_one_directory_and_an_optional_time() {
+        let policy = file("KEEP a\r\nkeep 'b c' 36 Hours # why\nKEEP 7d\t1d 12h");
+        assert_eq!(summary(&policy), "KEEP<a>KEEP<b c>KEEP<7d>");
+        let keywords: Vec<_> = policy.names.iter().map(|(keyword, _)| *keyword).collect();
+        assert_eq!(keywords, [DEFAULT_SECONDS, 129_600, 129_600].map(Keyword::Keep));
     }
 
     #[test]

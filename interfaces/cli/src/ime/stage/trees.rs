@@ -1,4 +1,5 @@
 //! The keywords CACHE_TREE and WRITE_BACK_TREE: a stage-in starts a tree, and the stage-out ends it.
+//! It also starts the keeps of KEEP, which outlast the job.
 
 use std::time::Duration;
 
@@ -33,6 +34,19 @@ pub async fn start(session: &Session, items: &[Item], verbose: bool) {
         }
         _ if keyword == Keyword::WriteBack => start_write_back(session, &target.path).await,
         _ => session.client.cache_tree(&target.path).await.map(|_| "done".into()).map_err(explain),
+    })
+    .await;
+}
+
+/// Keeps each directory, and waits until it is loaded.
+pub async fn keep(session: &Session, items: &[Item], verbose: bool) {
+    for_each(session, items, (|_| "keep", verbose), false, async |keyword, target, _| {
+        let Keyword::Keep(seconds) = keyword else { return Ok("nothing kept".into()) };
+        if target.kind.is_none() {
+            return Err(CommandError::from_errno(libc::ENOENT));
+        }
+        let keep = crate::keep::start(session, &target.path, seconds).await?;
+        Ok(format!("until {}", output::time_ms(keep.expires_ms)))
     })
     .await;
 }

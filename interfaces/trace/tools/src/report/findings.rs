@@ -16,6 +16,11 @@ const MANY: u64 = 100;
 const MIB: u64 = 1 << 20;
 /// The share of its time in calls from which a program gains from faster storage, in percent.
 const BOUND_PERCENT: u64 = 10;
+/// A data set has this share of the bytes read from files that the run does not write, in percent.
+/// The rest allows for libraries and configuration files.
+const DATA_SET_PERCENT: u64 = 80;
+/// Less input is usually the program's own software.
+const DATA_SET_BYTES_MIN: u64 = 16 * MIB;
 
 #[derive(Debug, Serialize)]
 pub struct Finding {
@@ -82,7 +87,7 @@ const SMALL_TRANSFERS: [SmallTransfer; 6] = [
         pattern: Pattern::Random,
         kind: "small_random_reads",
         words: "small reads at scattered offsets",
-        remedy: "Keep the file in memory with the layer cache if it fits, or stage it in a burst buffer with `bbctl prestage`.",
+        remedy: "Keep the file in memory with the layer cache if it fits, or keep its directory in a burst buffer with `bbctl keep DIR`.",
     },
     SmallTransfer {
         operation: Read,
@@ -160,13 +165,75 @@ fn small_transfers(summary: &Summary) -> impl Iterator<Item = Finding> {
     })
 }
 
-fn repeated_reads(summary: &Summary) -> Option<Finding> {
-    let span = |file: &FileSums| {
-        file.totals.reads.as_ref().map_or(0, |reads| reads.end.saturating_sub(reads.start))
+/// The length of the range within which a file was read.
+fn read_span(file: &FileSums) -> u64 {
+    file.totals.reads.as_ref().map_or(0, |reads| reads.end.saturating_sub(reads.start))
+}
+
+fn total(files: &[&FileSums], of: impl Fn(&FileSums) -> u64) -> u64 {
+    files.iter().map(|file| of(file)).fold(0, u64::saturating_add)
+}
+
+fn bytes_read(files: &[&FileSums]) -> u64 {
+    total(files, |file| file.totals.of(Read).bytes)
+}
+
+/// Keeps the files below the deepest directory that has most of the bytes read. Returns the length
+/// of its path, with the final slash.
+fn narrow_to_directory(files: &mut Vec<&FileSums>) -> usize {
+    let all = bytes_read(files);
+    let mut prefix = 0;
+    loop {
+        let mut children = BTreeMap::<&[u8], Vec<&FileSums>>::new();
+        for &file in files.iter() {
+            let rest = &file.name[prefix..];
+            if let Some(slash) = rest.iter().position(|byte| *byte == b'/') {
+                children.entry(&rest[..=slash]).or_default().push(file);
+            }
+        }
+        let has_most = |below: &[&FileSums]| percent(bytes_read(below), all) >= DATA_SET_PERCENT;
+        let Some((name, below)) = children.into_iter().find(|(_, below)| has_most(below)) else {
+            return prefix;
+        };
+        prefix += name.len();
+        *files = below;
+    }
+}
+
+/// A directory of files that are only read, and either repeatedly or slowly. A trace does not show
+/// whether the buffer has them already.
+fn data_set(summary: &Summary) -> Option<Finding> {
+    let is_input = |file: &&FileSums| {
+        file.is_stored()
+            && !file.is_shared_memory()
+            && file.totals.of(Read).bytes > 0
+            && file.totals.of(Write).calls == 0
     };
+    let mut files: Vec<_> = summary.files.iter().filter(is_input).collect();
+    let prefix = narrow_to_directory(&mut files);
+    let directory = files.first()?.name[..prefix].strip_suffix(b"/")?;
+    let read = bytes_read(&files);
+    let size = total(&files, read_span).clamp(1, read);
+    let ns = total(&files, |file| file.totals.all().ns);
+    let is_slow = percent(ns, summary.span().end - summary.span().start) >= BOUND_PERCENT;
+    let is_set = !directory.is_empty() && files.len() > 1 && size >= DATA_SET_BYTES_MIN;
+    (is_set && (is_slow || read / size >= 2)).then(|| Finding {
+        kind: "data_set",
+        text: format!(
+            "The run read {} from {} files in {}, which it did not write. It used {} of their data, and their calls took {}.",
+            bytes(read), files.len(), path(directory), bytes(size), time(ns)
+        ),
+        remedy: "Run `bbctl keep DIR --for 14d` on that directory. It loads the files into a burst buffer, and holds them there for later epochs and jobs.",
+        file: None,
+        ns,
+    })
+}
+
+fn repeated_reads(summary: &Summary) -> Option<Finding> {
     let is_repeated = |file: &FileSums| {
         // Data that was written again is new.
-        let (read, span) = (file.totals.of(Read), span(file).max(file.totals.of(Write).bytes));
+        let read = file.totals.of(Read);
+        let span = read_span(file).max(file.totals.of(Write).bytes);
         let is_much = read.bytes.saturating_sub(span) >= MIB
             || read.calls / u64::from(file.processes.max(1)) >= MANY;
         file.is_stored()
@@ -176,13 +243,14 @@ fn repeated_reads(summary: &Summary) -> Option<Finding> {
             && file.totals.of(Operation::CacheLoad).calls == 0
     };
     let remedy = "Read it once and keep or broadcast the data. Within one process the layer cache does that; \
-                  for many, stage it in a burst buffer with `bbctl prestage`.";
+                  for many, keep its directory in a burst buffer with `bbctl keep DIR`.";
     about_files(
         summary,
         ("repeated_reads", remedy),
         |file| is_repeated(file).then(|| file.totals.of(Read).ns),
         |file| {
-            let (read, span) = (file.totals.of(Read).bytes, span(file));
+            let read = file.totals.of(Read).bytes;
+            let span = read_span(file);
             let times = read as f64 / span as f64;
             format!(
                 "{} was read {times:.1} times over: {} from a range of {}.",
@@ -333,7 +401,7 @@ fn small_files(summary: &Summary) -> Option<Finding> {
     (count >= 10 * MANY).then(|| Finding {
         kind: "small_files",
         text: format!("The run used {count} small files, with {} each on average. Their calls took {}.", bytes(sum.bytes / count), time(sum.ns)),
-        remedy: "Pack them into an archive or a container format such as HDF5. If they are only read, `bbctl tree cached` serves them from memory.",
+        remedy: "Pack them into an archive or a container format such as HDF5. If they are only read, `bbctl keep DIR` holds them in a burst buffer, and for their owner also caches the names.",
         file: None,
         ns: sum.ns,
     })
@@ -415,7 +483,7 @@ fn verdict(summary: &Summary) -> Option<Finding> {
         _ if reads >= names => (
             "read_bound",
             ", mostly to read",
-            "A burst buffer can save up to that time, if the input is staged before the job with `bbctl prestage`.",
+            "A burst buffer can save up to that time, if `bbctl keep DIR` loads the input before the job.",
         ),
         _ => (
             "metadata_bound",
@@ -466,6 +534,7 @@ fn scattered_syncs(summary: &Summary) -> Option<Finding> {
 pub fn findings(summary: &Summary) -> Vec<Finding> {
     let single = [
         repeated_reads,
+        data_set,
         straggler,
         missing_names,
         small_files,

@@ -57,6 +57,17 @@ fn each_pattern_has_its_finding_and_a_tidy_program_has_none() {
 }
 
 #[test]
+fn files_that_are_only_read_are_a_data_set_if_that_is_repeated_or_slow() {
+    let has_set = |epochs: u64, duration_ns, last| {
+        let read =
+            move |at: u64| Event { duration_ns, ..call(Operation::Read, (at % 8) << 20, 1 << 20) };
+        kinds(4, |_| (0..8 * epochs).map(read).chain([call(last, 0, 1)])).contains(&"data_set")
+    };
+    assert!(has_set(3, MS, Operation::Read) && has_set(1, 1_000 * MS, Operation::Read));
+    assert!(!has_set(1, MS, Operation::Read) && !has_set(3, MS, Operation::Write));
+}
+
+#[test]
 fn verdict_adds_up_processes_that_follow_each_other_but_not_parallel_ones() {
     let verdict = |lifetime_ms: u64, step_ms: u64| {
         let mut summary = Summary::default();

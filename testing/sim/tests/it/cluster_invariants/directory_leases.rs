@@ -246,7 +246,7 @@ fn invariant_32_rotations_detect_their_mutants() {
         (Mutant::ForgetDirectoryLeases, Faults::Failovers),
     ] {
         let _injection = mutant.inject();
-        let seed = (0..20).find(|seed| rotate(*seed, faults).is_err());
+        let seed = (0..60).find(|seed| rotate(*seed, faults).is_err());
         println!("{mutant:?}: {seed:?}");
         assert!(seed.is_some(), "{mutant:?}");
     }

@@ -1,11 +1,11 @@
-//! Automatic sync and purge, compaction, auto-prestage, and the queue of operations.
+//! Automatic sync and purge, compaction, and the queue of operations.
 
 use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bb_client::Client;
-use bb_client::admin::{AutoPrestage, Change, Policy};
+use bb_client::admin::Policy;
 use bb_proto::meta::{ByteCounts, FileState, NodeStatus, Residency};
 use bb_runtime::Executor;
 use bb_sim::bfs::BfsFaults;
@@ -324,37 +324,6 @@ fn overwritten_groups_of_a_pinned_file_are_compacted() {
         expect_bytes(&world, b"/hot", &expected).await;
         assert!(on_bfs(&world, "/hot").is_empty());
         assert_eq!(held(&process.client, "/hot").await.dirty, expected.len() as u64);
-    });
-}
-
-#[test]
-fn read_miss_prestages_its_region_only_below_an_enabled_directory() {
-    in_cluster(3, |world| async move {
-        let process = client(&world).await;
-        let client = &process.client;
-        let data = contents(3 * MIB, 1);
-        for directory in ["/in", "/input"] {
-            client.mkdir(directory.as_bytes(), 0o755).await.expect("created");
-            world.bfs.external_write(format!("{directory}/f").as_bytes(), &data).expect("written");
-        }
-        let change = |directory: &[u8]| {
-            Change::AutoPrestage(AutoPrestage { directory: directory.to_vec(), on: true })
-        };
-        assert_eq!(
-            client.change_cluster(change(b"/in/../x")).await.map_err(|e| e.errno()),
-            Err(libc::EINVAL)
-        );
-        client.change_cluster(change(b"/in")).await.expect("changed");
-        world.rt.sleep(Duration::from_secs(3)).await;
-        for path in ["/in/f", "/input/f"] {
-            let file = client.open(path.as_bytes(), libc::O_RDONLY, 0).await.expect("opened");
-            file.pread(&mut [0; 100], MIB as u64 + 5).await.expect("read");
-            file.close().await.expect("closed");
-        }
-        world.rt.sleep(Duration::from_secs(3)).await;
-        assert_eq!(held(client, "/in/f").await.clean, MIB as u64);
-        assert_eq!(held(client, "/input/f").await.clean, 0);
-        expect_bytes(&world, b"/in/f", &data).await;
     });
 }
 

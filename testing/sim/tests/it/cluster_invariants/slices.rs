@@ -130,12 +130,12 @@ fn slice_that_pins_fill_leaves_the_other_to_its_own_thresholds() {
         write(&writer.client, "/pinned", 0, &contents(34 * MIB, 2)).await;
         check_bystanders(&world, &other.client).await;
         // The skipped regions are chosen once their own slice fills, and it is not emptied.
-        // The thresholds apply to each device, so every device must reach them.
+        // The thresholds apply to each device, so a region on the emptier ones can stay.
         for file in 0..32 {
             write(&other.client, &format!("/f{file}"), 0, &contents(2 * MIB, file)).await;
             world.rt.sleep(Duration::from_secs(1)).await;
         }
-        assert_eq!(held(&other.client, "/clean").await.clean, 0);
+        assert!(held(&other.client, "/clean").await.clean < 2 * MIB as u64);
         assert_eq!(on_bfs(&world, "/dirty").len(), 2 * MIB);
         let buffered = total(&other.client, |s| s.bytes.dirty + s.bytes.clean).await;
         assert!(buffered >= (34 + 8) * MIB as u64, "{buffered}");

@@ -126,13 +126,14 @@ async fn bfs_calls(world: &World, client: &Client) -> [u64; 7] {
 #[test]
 fn small_files_take_few_calls_on_the_file_system_beside_trees() {
     // Create, stat, read, sync, purge, prestage and unlink. The simulator takes separate calls to
-    // list a file's attributes, and to open it at its lookup.
+    // list a file's attributes, and to open it at its lookup. The first read after a write also
+    // refreshes the access time.
     const BOUNDS: [(&str, [u64; 7]); 3] = [
-        ("no tree", [53, 23, 43, 83, 23, 43, 43]),
+        ("no tree", [53, 23, 53, 83, 23, 43, 43]),
         // A symbolic link in an absolute path could lead into the tree.
-        ("write-back", [53, 23, 43, 103, 43, 63, 43]),
+        ("write-back", [53, 23, 53, 103, 43, 63, 43]),
         // The changes in one directory share the search for its tree.
-        ("cached", [55, 23, 43, 83, 23, 43, 45]),
+        ("cached", [55, 23, 53, 83, 23, 43, 45]),
     ];
     for (tree, bounds) in BOUNDS {
         simulate(async |world, client| {

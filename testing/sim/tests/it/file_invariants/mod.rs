@@ -560,6 +560,7 @@ fn invariant_11_unmounted_bfs_fails_requests_and_drops_no_data() {
             durable_name: true,
             open_id: 0,
             mtime_ns: 0,
+            reads: None,
         });
         let refused = world.call_once(Kind::FileSize, home(fid), fsync).await;
         assert_eq!(refused.expect_err("unmounted").kind(), Code::BfsUnavailable);

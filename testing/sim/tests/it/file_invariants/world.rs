@@ -501,6 +501,7 @@ impl Client<'_> {
             durable_name: false,
             open_id: handle.open_id,
             mtime_ns: 0,
+            reads: None,
         };
         decode(&self.world.call(kind, home(fid), encode(&request)).await?)
     }

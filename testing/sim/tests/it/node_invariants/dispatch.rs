@@ -3,8 +3,8 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_cluster::{AutoPrestage, Change};
 use bb_proto::activity::{ActivityRequest, NodeActivity};
+use bb_proto::keep::{KeepAction, KeepRequest};
 use bb_proto::kind::{Caller, Scope};
 use bb_proto::meta::{Credentials, GetMap, PgStatus, decode, encode};
 use bb_proto::qos::{self, Class, GetTerms, Payer, RuleChange, RulesReply, RulesRequest, Subject};
@@ -190,8 +190,9 @@ fn replies_to_a_user_contain_no_private_path() {
         let change = Some(RuleChange::limit(subject, Class::Operations, 9));
         let rule = RulesRequest { change, ..RulesRequest::default() };
         reply_to(shard, 0, Kind::QosRules, encode(&rule)).await;
-        let prestage = Change::AutoPrestage(AutoPrestage { directory: path.into(), on: true });
-        process.client.change_cluster(prestage).await.expect("set");
+        process.client.keep(path, 600).await.expect("kept");
+        let credentials = Credentials { uid: USER, gid: USER, ..Credentials::default() };
+        let list_keeps = KeepRequest { credentials, action: Some(KeepAction::List(())) };
 
         let about_trees = |action| {
             let credentials = Credentials { uid: USER, gid: USER, ..Credentials::default() };
@@ -201,12 +202,10 @@ fn replies_to_a_user_contain_no_private_path() {
         let payer = Payer { uid: USER, path: 1, ..Payer::default() };
         let names_it = |reply: Vec<u8>| reply.windows(path.len()).any(|part| part == path);
         for (kind, body) in [
-            (Kind::GetMap, encode(&GetMap { epoch: 0, deltas: false, annex_epoch: None })),
-            (Kind::GetMap, encode(&GetMap { epoch: 0, deltas: true, annex_epoch: None })),
-            (Kind::GetMap, encode(&GetMap { epoch: epoch - 1, deltas: true, annex_epoch: None })),
             (Kind::Events, Vec::new()),
             (Kind::Tree, about_trees(TreeAction::List(()))),
             (Kind::Tree, about_trees(TreeAction::Get(tree))),
+            (Kind::Keep, encode(&list_keeps)),
             (Kind::QosRules, Vec::new()),
             (Kind::QosTerms, encode(&GetTerms { payer, stamp: 0 })),
         ] {

@@ -15,7 +15,7 @@ use crate::support::{TestCluster, write};
 
 /// Each command, with arguments that succeed and arguments that fail. They run in this order.
 /// `bbadm device` must not change this machine, so it is only given names that do not exist.
-const CASES: [(&str, Option<&str>, Option<&str>); 93] = [
+const CASES: [(&str, Option<&str>, Option<&str>); 94] = [
     ("bbctl mkdir", Some("/d"), Some("/d")),
     ("bbctl cp", Some("bb:/f bb:/d/g"), Some("bb:/absent bb:/d")),
     ("bbctl cat", Some("/f"), Some("/absent")),
@@ -28,6 +28,7 @@ const CASES: [(&str, Option<&str>, Option<&str>); 93] = [
     ("bbctl prestage", Some("/f"), Some("/d")),
     ("bbctl pin", Some("/f"), Some("/d/../f")),
     ("bbctl unpin", Some("/f"), Some("/absent")),
+    ("bbctl keep", Some(""), Some("/f")),
     ("bbctl tiers", Some(""), None),
     ("bbctl data list", Some(""), None),
     ("bbctl data recover", Some("out"), Some("out 0123456789abcdef0123456789abcdef")),
@@ -47,7 +48,7 @@ const CASES: [(&str, Option<&str>, Option<&str>); 93] = [
     ("bbctl ops list", Some("--all"), None),
     ("bbctl ops wait", Some(""), Some("abc")),
     ("bbctl ops cancel", Some("--all"), Some("abc")),
-    ("bbadm cluster auto-prestage", Some("/d"), Some("/f")),
+    ("bbadm cluster auto-prestage", Some("/d"), Some("--off /d")),
     ("bbadm cluster flush", Some(""), None),
     ("bbadm top", Some("--count 1 --interval 0.1"), None),
     ("bbadm health", Some(""), Some("--slice a/b")),
