@@ -288,6 +288,23 @@ fn real_cluster_state_of_format_22_is_read_written_and_synced() {
     check_state(22, |cluster, bfs| {
         start_all(cluster, bfs);
         assert_eq!(crate::membership::bbadm(cluster, "get directory-leases").1.trim(), "on");
+        cluster.wait("the read cache starts", 60, |_| {
+            crate::membership::bbadm(cluster, "get read-cache").1.trim() == "on"
+        });
+    });
+}
+
+#[test]
+fn real_cluster_state_of_format_23_is_read_written_and_synced() {
+    check_state(23, |cluster, bfs| {
+        start_all(cluster, bfs);
+        // The stored keep lasts a year. Its end proves as well that the servers have read it.
+        cluster.wait("the keep is listed or has expired", 60, |_| {
+            cluster.bbctl_ok(&["keep"]).contains("/kept")
+                || crate::salvage::bbadm(cluster, 0, "events --kind keep").contains("expired")
+        });
+        assert_eq!(frag_stat(cluster, "/kept/file")["clean"], 175_000);
+        assert!(read(&cluster.client(60), "/kept/file") == contents("/kept/file", 175_000));
     });
 }
 
