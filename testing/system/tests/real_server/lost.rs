@@ -114,7 +114,6 @@ fn real_lost_ranges_fail_and_are_listed_until_they_are_cleared() {
     }
     write_at(&client, "/clean", START, &data("/clean"));
     cluster.bbctl_ok(&["sync", "/clean"]);
-    cluster.bbctl_ok(&["pin", "/clean"]);
     write(&client, "/small", b"inline").expect("writes");
     client.disconnect().expect("ends");
     fail_two_devices(&mut cluster);

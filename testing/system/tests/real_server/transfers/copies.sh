@@ -9,13 +9,14 @@ trees() {
     for to in bb:/one bb:/two adhoc:/new/three 'gekkofs: /four' bfs:/five tmp:/six ./seven \
         lustre:/eight hercules:/nine ./ten; do
         transfer "$from" "$to"
+        # The next transfer reads this new file twice, which loads it into the cache.
+        [[ $to != bfs:/five ]] || same "$(in_buffer /five/large '.clean + .dirty')" 0
         from=$to
     done
     for to in "$BFS/five" local/six ten; do
         same "$(describe "$to")" "$(describe tree)"
         (($(stat -c %b "$to/sparse") < 8192))
     done
-    same "$(in_buffer /five/large '.clean + .dirty')" 0
     bbctl tiers | grep -E "^tmp +directory +$HOME/local"
 
     # A second run merges, replaces files in read-only directories, and keeps the root's mode.
