@@ -128,6 +128,9 @@ pub struct KeepWalk {
     /// The first failure. Only the keep's user gets it, because it can name a file.
     #[prost(message, optional, tag = "6")]
     pub failure: Option<Failure>,
+    /// The symbolic links, which are not followed.
+    #[prost(uint64, tag = "7")]
+    pub symbolic_links: u64,
 }
 
 /// The body of `Kind::KeepSurvey`.

@@ -84,7 +84,13 @@ pub async fn run(session: &Session, what: &KeepArgs) -> u64 {
 
 async fn start_all(session: &Session, what: &KeepArgs) -> Vec<KeepInfo> {
     let mut keeps = Vec::new();
-    for path in paths::existing(session, &what.directories, Effect::Harmless).await {
+    let paths = paths::existing(session, &what.directories, Effect::Harmless).await;
+    // `keep off DIR` or `keep DIR 30d` must not start a keep of 14 days.
+    if session.failures() > 0 {
+        report::warning("nothing was kept; the options are --for TIME and --off");
+        return keeps;
+    }
+    for path in paths {
         match start(session, &path, what.seconds.unwrap_or(DEFAULT_SECONDS)).await {
             Ok(keep) => keeps.push(keep),
             Err(error) => session.report_error(error.cannot("keep", &path)),
@@ -115,6 +121,12 @@ pub async fn start(session: &Session, path: &[u8], seconds: u64) -> Result<KeepI
     if loaded.unreadable > 0 {
         let names = counted(loaded.unreadable, "name");
         report::warning(format_args!("skipped {names} in '{shown}' that you may not read"));
+    }
+    if loaded.symbolic_links > 0 {
+        let links = counted(loaded.symbolic_links, "symbolic link");
+        report::warning(format_args!(
+            "skipped {links} in '{shown}'; targets outside it need their own keep"
+        ));
     }
     if let Some(why) = &keep.tree_refusal {
         let why = output::line(why);

@@ -567,6 +567,7 @@ impl FileService {
         let capability = Capability { session, fid, rights, signature: [0; 16] };
         let capability = signed(&self.ctx.shared, capability, request.owner);
         let size = record.shown_size();
+        let changed_ns = self.ctx.last_change_ns(request.stamp.mtime_ns, request.ctime_ns);
         FileHandle {
             capability: (&capability).into(),
             region_log2: u32::from(record.region_log2),
@@ -587,7 +588,7 @@ impl FileService {
                 is_settled: !is_quarantined
                     && !self.opens.has_writer(fid)
                     && self.ctx.rt.now() >= self.opens.grace_until()
-                    && self.ctx.is_settled(request.ctime_ns),
+                    && self.ctx.is_settled(changed_ns),
             }),
             bfs_handle: Some(request.bfs_handle),
             claim_stamp: 0,

@@ -23,6 +23,9 @@ use super::FileContext;
 /// settled.
 pub const UNKNOWN_NS: i64 = i64::MIN;
 
+/// How far the clock of the BFS may be ahead of this node's.
+const CLOCK_SKEW_MAX_NS: i64 = 60_000_000_000;
+
 /// The result of a comparison.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Comparison {
@@ -74,7 +77,22 @@ fn time_to_settle(timestamp_ns: i64, now_ns: i64, granularity_ns: i64) -> Durati
     )
 }
 
+/// The time of a file's last change. That is its ctime, but for a second after a write MooseFS shows
+/// the new mtime with the old ctime. An mtime far in the future was set on purpose.
+fn last_change_ns(mtime_ns: i64, ctime_ns: i64, now_ns: i64) -> i64 {
+    if mtime_ns <= now_ns.saturating_add(CLOCK_SKEW_MAX_NS) {
+        ctime_ns.max(mtime_ns)
+    } else {
+        ctime_ns
+    }
+}
+
 impl FileContext {
+    /// The timestamp that must be settled before a file's times vouch for its contents.
+    pub fn last_change_ns(&self, mtime_ns: i64, ctime_ns: i64) -> i64 {
+        last_change_ns(mtime_ns, ctime_ns, self.rt.wall().0)
+    }
+
     fn time_to_settle(&self, timestamp_ns: i64) -> Duration {
         if Mutant::TrustUnsettledTime.is_active() {
             return Duration::ZERO;
@@ -116,7 +134,8 @@ impl FileContext {
     /// this before the clean data is purged, and log the changes afterwards.
     pub fn revalidation(&self, record: &FileRecord, found: &Attributes) -> Vec<FileChange> {
         let mut changes = Vec::new();
-        let ctime_ns = if self.is_settled(found.ctime_ns) { found.ctime_ns } else { UNKNOWN_NS };
+        let is_settled = self.is_settled(self.last_change_ns(found.mtime_ns, found.ctime_ns));
+        let ctime_ns = if is_settled { found.ctime_ns } else { UNKNOWN_NS };
         // The ctime is not reset to 0, because a prestage in flight may add clean data.
         if ![0, ctime_ns].contains(&record.clean_ctime_ns) {
             changes.push(FileChange::SetCleanCtime { ctime_ns });
@@ -131,6 +150,14 @@ impl FileContext {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn recent_mtime_counts_as_a_change_despite_an_old_ctime() {
+        const SECOND: i64 = 1_000_000_000;
+        let changed =
+            |mtime: i64| last_change_ns(mtime * SECOND, 90 * SECOND, 100 * SECOND) / SECOND;
+        assert_eq!([50, 100, 101, 5_000].map(changed), [90, 100, 101, 90]);
+    }
 
     #[test]
     fn only_recent_or_future_timestamps_need_a_wait() {

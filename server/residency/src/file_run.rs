@@ -492,7 +492,7 @@ impl FileRunner {
         let (first, log2) = (job.range.start, record.region_log2);
         let end = job.range.end.min(found.size).min(record.size);
         self.check_fits(end.saturating_sub(first))?;
-        let may_purge = !record.rare().emptied && !record.is_kept();
+        let may_purge = !record.rare().emptied && !self.files.records.is_kept(&record);
         if job.refresh && may_purge && check_pin(job, &record).is_ok() {
             self.purge_clean(job, &record, job.range).await?;
         }
@@ -501,7 +501,7 @@ impl FileRunner {
         }
         job.bytes_total.set(end - first);
         // A rewrite after the data is read must change the ctime.
-        self.ctx.settle(found.ctime_ns).await;
+        self.ctx.settle(self.ctx.last_change_ns(found.mtime_ns, found.ctime_ns)).await;
         let index = |offset: u64| {
             u32::try_from(offset >> log2)
                 .map_err(|_| Failure::errno(libc::EFBIG, "the file has too many regions"))
@@ -548,7 +548,7 @@ impl FileRunner {
         if job.region_kind() == Kind::Purge {
             check_pin(job, &record)?;
             // Without a hidden link, the buffer holds the only copy of an unlinked open file.
-            if record.rare().deleted || record.is_kept() {
+            if record.rare().deleted || self.files.records.is_kept(&record) {
                 return Ok(());
             }
         }

@@ -144,6 +144,7 @@ impl<'a> Walk<'a> {
                     let open = reader_open(found.bfs_handle, &found.attributes, tick);
                     files.push(Readable { path, open });
                 }
+                libc::S_IFLNK => self.count(|tally| tally.counts.symbolic_links += 1),
                 _ => {}
             }
         }

@@ -78,7 +78,8 @@ impl<'a> Fit<'a> {
 
     /// The failure of a prestage that has not waited.
     pub(super) fn check_started(&self) -> Option<Error> {
-        let failure = || shortfall(self.started_bytes.get(), self.wanted_bytes.get(), "queued");
+        let failure =
+            || self.shortfall(self.started_bytes.get(), self.wanted_bytes.get(), "queued");
         self.is_short.get().then(failure)
     }
 
@@ -103,7 +104,14 @@ impl<'a> Fit<'a> {
             held += total(state.bytes.unwrap_or_default()).min(state.size);
             wanted = wanted.saturating_add(state.size);
         }
-        (held < wanted).then(|| shortfall(held, wanted, "in the buffer"))
+        (held < wanted).then(|| self.shortfall(held, wanted, "in the buffer"))
+    }
+
+    fn shortfall(&self, part: u64, whole: u64, state: &str) -> Error {
+        // A direct change drops a file's data, as a purge does.
+        let other = if self.is_short.get() { "" } else { ", or its files have changed meanwhile" };
+        let figures = format!("{} of {} are {state}", bytes(part), bytes(whole));
+        Error::new(libc::ENOSPC, format!("the prestage does not fit{other}: {figures}"))
     }
 
     /// A file that cannot be examined counts as empty. The prestage has reported its failure.
@@ -115,9 +123,4 @@ impl<'a> Fit<'a> {
 
 const fn total(held: ByteCounts) -> u64 {
     held.dirty + held.pending + held.clean + held.deletable
-}
-
-fn shortfall(part: u64, whole: u64, state: &str) -> Error {
-    let why = format!("the prestage does not fit: {} of {} are {state}", bytes(part), bytes(whole));
-    Error::new(libc::ENOSPC, why)
 }

@@ -96,6 +96,11 @@ impl Records {
         }
     }
 
+    /// Whether a file is in a keep. The record names an ended keep until the next sweep.
+    pub fn is_kept(&self, record: &FileRecord) -> bool {
+        record.rare().keeps.iter().any(|keep| !self.ctx.shared.annex().has_keep_ended(*keep))
+    }
+
     /// Builds the `FileState` reply from a record.
     pub(crate) fn state(&self, fid: Fid, record: &FileRecord) -> FileState {
         let state = FileState {
@@ -106,7 +111,7 @@ impl Records {
             known: true,
             bytes: None,
             pinned: record.rare().pinned,
-            kept: record.is_kept(),
+            kept: self.is_kept(record),
             conflict: record.rare().conflict,
             region_log2: u32::from(record.region_log2),
             runs: record.whole_runs(),

@@ -85,7 +85,7 @@ impl BackingReader {
         if here.is_some() || file_state.zeros_from != u64::MAX {
             return Err(refusal("the file is being truncated"));
         }
-        if !self.ctx.is_settled(found.ctime_ns) {
+        if !self.ctx.is_settled(self.ctx.last_change_ns(found.mtime_ns, found.ctime_ns)) {
             return Err(refusal("the file has just changed"));
         }
         self.fills.note_miss(&file_state.miss(partition, request, id, range.len.into()));

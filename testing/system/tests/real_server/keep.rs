@@ -32,7 +32,11 @@ fn real_reader_keeps_a_directory_and_learns_what_does_not_fit() {
     }
     create("set/a", 1 << 20);
     create("set/sub/b", 1 << 20);
-    assert!(site.run(ANN, 0, "bbctl keep /set --for 2d").contains("100%"));
+    std::os::unix::fs::symlink("a", site.cluster.bfs().join("set/link")).expect("links");
+    site.run(ANN, 1, "bbctl keep /set 2d");
+    assert!(!site.run(ANN, 0, "bbctl keep").contains("/set"));
+    let kept = site.run(ANN, 0, "bbctl keep /set --for 2d");
+    assert!(kept.contains("100%") && kept.contains("skipped 1 symbolic link"), "{kept}");
     assert!(site.run(BEN, 0, "bbctl purge -r /set").contains("left 2 kept files"));
     assert!(site.run(BEN, 0, "bbctl frag-stat /set/a").contains("(kept)"));
     assert!(site.run(BEN, 1, "bbctl keep --off /set").contains("you do not keep it"));

@@ -116,8 +116,9 @@ fn keep_covers_only_the_files_that_its_user_can_read_in_the_directory() {
 
         assert!(user(root, 8).end_keep(b"/moved").await.is_err());
         reader.end_keep(b"/moved").await.expect("ended");
-        world.rt.sleep(ROUND_TIME).await;
-        assert!(!state(root, "/moved/stays").await.kept);
+        world.rt.sleep(Duration::from_millis(300)).await;
+        run(root, "/moved/stays", Residency::Purge).await;
+        assert_eq!(held(root, "/moved/stays").await.clean, 0);
     });
 }
 

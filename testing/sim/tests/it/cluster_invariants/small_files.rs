@@ -446,14 +446,14 @@ fn invariant_8_unlink_whose_result_is_lost_is_not_repeated() {
 }
 
 #[test]
-fn prestage_that_fits_only_without_parity_is_refused_at_once() {
+fn prestage_larger_than_the_buffer_is_refused_at_once() {
     simulate(async |world, client| {
         let map = world.map().expect("a map");
         let raw_bytes: u64 = map.devices.iter().map(|device| device.capacity_bytes).sum();
         let file = client.open(b"/f", FLAGS, 0o644).await.expect("created");
-        file.truncate(raw_bytes * 3 / 4).await.expect("extended");
+        file.truncate(raw_bytes + 1).await.expect("extended");
         let prestage = file.start(Residency::Prestage, 0, 0, 0).await;
         let error = prestage.expect("queued").wait(|_| ()).await.expect_err("refused");
-        assert!(error.to_string().contains("without its parity"), "{error}");
+        assert!(error.to_string().contains("the whole buffer holds"), "{error}");
     });
 }
