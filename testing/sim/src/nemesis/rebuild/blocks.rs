@@ -32,7 +32,8 @@ impl RebuildNemesis<'_> {
         self.wait_for_repairs().await.map_err(|why| format!("after reads: {why}"))?;
 
         for group in Survey::take(world).groups.iter().filter(|_| world.one_in(2)) {
-            let count = 1 + usize::try_from(world.draw(group.parity as u64)).unwrap_or(0);
+            // A prestaged group has no parity. The servers must drop it instead of repairing it.
+            let count = 1 + usize::try_from(world.draw(group.parity.max(1) as u64)).unwrap_or(0);
             for index in world.choose((0..group.members.len()).collect(), count) {
                 self.corrupt(group, index, true)?;
             }
