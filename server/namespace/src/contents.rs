@@ -113,7 +113,8 @@ impl Reader {
             let (group, start) =
                 (&map.groups[*group as usize].0, usize::try_from(fragment.offset).ok()?);
             let out = contents.get_mut(start..start + fragment.len as usize)?;
-            let (pg_offset, options) = (fragment.pg_offset as usize, ReadOptions::OPTIONAL);
+            let pg_offset = fragment.pg_offset as usize;
+            let options = ReadOptions::OPTIONAL;
             match group.body {
                 PgBody::Inline { len, crc }
                     if len as usize == inline.len() && crc == crc32c(inline) =>

@@ -206,7 +206,8 @@ impl Schedule {
     /// Starts operations on up to `slots` regions that help `target`, in the order of priority.
     fn start_regions(self: &Rc<Self>, target: &Rc<Target>, queue: Queue, mut slots: u64) {
         let (map, tick) = (self.ctx.shared.map(), self.ctx.shared.tick());
-        let (targets, quota) = (&self.targets, &target.quota[queue as usize]);
+        let targets = &self.targets;
+        let quota = &target.quota[queue as usize];
         let work = queue.work();
         let mut partitions = self.partitions.all();
         partitions.retain(|one| !one.is_draining() && target.covers(&map, one.id()));
