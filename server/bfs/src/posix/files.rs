@@ -109,6 +109,9 @@ impl Inner {
         // FUSE may drop cached pages only at an open, even if another node has changed the file.
         if root.identity.mount.is_fuse() && root.files().note_read(&fd, version) {
             fadvise(&fd, 0, None, Advice::DontNeed)?;
+            // Prestage and the clients read ahead themselves, in parallel. The kernel's read-ahead
+            // reorders these reads, which made MooseFS take 1.6 times as long.
+            fadvise(&fd, 0, None, Advice::Random)?;
         }
         let read = || sys::read_all(fd.as_fd(), offset, &mut buf);
         let len = with_any_lock(&root, fd.as_fd(), read).map_err(stale_if_missing)?;
