@@ -34,7 +34,7 @@ pub struct Annex {
     pub has_format_10: bool,
     /// The trees, sorted by path.
     #[prost(message, repeated, tag = "12")]
-    pub trees: Vec<crate::Tree>,
+    pub trees: Vec<crate::TreeEntry>,
     /// An administrator has forbidden new trees.
     #[prost(bool, tag = "13")]
     pub forbids_trees: bool,
@@ -84,6 +84,9 @@ pub struct Annex {
     /// The kept directories, oldest first. Empty before format 23.
     #[prost(message, repeated, tag = "28")]
     pub keeps: Vec<crate::Keep>,
+    /// The limits on pinned, kept and scratch data. Absent before format 24.
+    #[prost(message, optional, tag = "29")]
+    pub space_limits: Option<crate::SpaceLimits>,
 }
 
 /// The setting `directory-leases`. No server may grant a lease while another would ignore it, so a
@@ -256,6 +259,15 @@ pub enum AnnexChange {
     /// Changes the registry of kept directories. It also starts format version 23.
     #[prost(message, tag = "69")]
     Keep(crate::KeepCommand),
+    /// Records that every node can read format version 24. So do the next two.
+    #[prost(message, tag = "70")]
+    EnableFormat24(()),
+    /// Sets [`crate::SpaceLimits::percent`].
+    #[prost(sint64, tag = "71")]
+    KeepShare(i64),
+    /// Sets or removes a user's own limit.
+    #[prost(message, tag = "72")]
+    UserLimit(crate::UserLimit),
 }
 
 /// See [`AnnexChange::Impairments`].
@@ -293,7 +305,8 @@ impl Annex {
     /// count the trees.
     #[must_use]
     pub fn for_clients(&self) -> Self {
-        let trees = vec![crate::Tree::default(); self.trees.len()];
+        let listed = self.all_trees().filter(|tree| tree.scratch().is_none());
+        let trees = vec![crate::TreeEntry::default(); listed.count()];
         Self { trees, qos: None, keeps: Vec::new(), ..self.clone() }
     }
 
@@ -306,6 +319,16 @@ impl Annex {
     /// Whether every node can read format 23, and knows prestaged groups without parity.
     pub const fn has_format_23(&self) -> bool {
         self.read_cache.is_some()
+    }
+
+    /// Whether every node can read format 24, and knows scratch directories and the limits on space.
+    pub const fn has_format_24(&self) -> bool {
+        self.space_limits.is_some()
+    }
+
+    /// The number of later formats that are enabled. Each raises the version of a stored annex by one.
+    pub fn formats_after_22(&self) -> u32 {
+        u32::from(self.has_format_23()) + u32::from(self.has_format_24())
     }
 
     /// The value of the setting `directory-leases`.

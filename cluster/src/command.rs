@@ -13,7 +13,7 @@ use crate::policy::Policy;
 use crate::trees::{TreeChange, TreeCommand};
 
 /// Version of the command encoding. A voter cannot apply a newer command, and must not skip it.
-pub const COMMAND_VERSION: u32 = 19;
+pub const COMMAND_VERSION: u32 = 20;
 /// The version of most changes of the map.
 const BASE_VERSION: u32 = 3;
 /// The version of [`Command::format_8`].
@@ -46,6 +46,8 @@ pub(crate) const FORMAT_21_VERSION: u32 = 17;
 pub(crate) const DIRECTORY_LEASES_VERSION: u32 = 18;
 /// The version of the commands of format 23.
 pub(crate) const FORMAT_23_VERSION: u32 = 19;
+/// The version of the commands of format 24.
+pub(crate) const FORMAT_24_VERSION: u32 = 20;
 
 /// An entry of the Raft log.
 #[derive(Clone, PartialEq, Message)]
@@ -74,7 +76,7 @@ pub struct Command {
     /// A change of the annex. It counts only without a `change`.
     #[prost(
         oneof = "AnnexChange",
-        tags = "40, 41, 42, 43, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 62, 63, 64, 65, 66, 67, 68, 69"
+        tags = "40, 41, 42, 43, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 62, 63, 64, 65, 66, 67, 68, 69, 70, 71, 72"
     )]
     pub annex: Option<AnnexChange>,
 }
@@ -491,6 +493,12 @@ impl Command {
     /// Creates a command for the annex that is valid in any term. See [`ClusterMap::has_annex`].
     pub fn annex(change: AnnexChange) -> Self {
         let version = match &change {
+            AnnexChange::EnableFormat24(())
+            | AnnexChange::KeepShare(_)
+            | AnnexChange::UserLimit(_)
+            | AnnexChange::Tree(TreeCommand { change: Some(TreeChange::Admit(_)) }) => {
+                FORMAT_24_VERSION
+            }
             AnnexChange::Tree(TreeCommand { change: Some(change) }) if change.is_write_back() => {
                 WRITE_BACK_VERSION
             }

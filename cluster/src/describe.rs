@@ -28,6 +28,13 @@ impl Command {
             (None, Some(AnnexChange::ReadCache(is_on))) => {
                 Some(format!("set read-cache to {}", on_or_off(*is_on)))
             }
+            (None, Some(AnnexChange::KeepShare(percent))) => {
+                Some(format!("set keep-share to {}", crate::Unit::Share.describe(*percent)))
+            }
+            (None, Some(AnnexChange::UserLimit(limit))) => Some(match limit.bytes {
+                Some(bytes) => format!("set the limit of user {} to {bytes} bytes", limit.uid),
+                None => format!("reset the limit of user {}", limit.uid),
+            }),
             (None, Some(AnnexChange::JobRetention(seconds))) => {
                 Some(format!("set job-retention to {}", crate::Unit::Seconds.describe(*seconds)))
             }
@@ -65,6 +72,8 @@ impl Command {
             (_, Some(AnnexChange::EnableFormat20(()))) => enabled(20),
             (_, Some(AnnexChange::EnableFormat21(()))) => enabled(21),
             (_, Some(AnnexChange::EnableFormat23(()))) => enabled(23),
+            (_, Some(AnnexChange::EnableFormat24(()))) => enabled(24),
+            (_, Some(AnnexChange::UserLimit(_))) => self.requested(EventKind::Settings, 0),
             (_, Some(AnnexChange::Rules(command))) => {
                 Vec::from_iter(command.event(state.annex.rules()))
             }

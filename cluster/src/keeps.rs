@@ -90,16 +90,19 @@ impl ClusterMap {
         self.working_devices().map(|device| device.capacity_bytes).fold(0, u64::saturating_add)
     }
 
-    /// The room for all keeps together: half of the devices, and half of the metadata budget. It
-    /// allows for parity, because a file that was written through the buffer still has that.
-    pub fn keep_limit(&self, metadata_bytes_per_node: u64) -> Footprint {
+    /// The file data that those devices hold, with the default parity.
+    pub fn data_bytes(&self) -> u64 {
+        let blocks = (u64::from(self.data) + u64::from(self.parity)).max(1);
+        self.raw_bytes() / blocks * u64::from(self.data)
+    }
+
+    /// The number of files in all keeps together, which takes half of the metadata budget.
+    pub fn kept_files_max(&self, metadata_bytes_per_node: u64) -> u64 {
         let nodes: BTreeSet<u32> = self.working_devices().map(|device| device.node).collect();
         let nodes = nodes.len() as u64;
         let replicas = (u64::from(self.backups) + 1).min(nodes).max(1);
         let metadata_bytes = metadata_bytes_per_node.saturating_mul(nodes) / replicas;
-        let blocks = (u64::from(self.data) + u64::from(self.parity)).max(1);
-        let bytes = self.raw_bytes() / 2 / blocks * u64::from(self.data);
-        Footprint { bytes, files: metadata_bytes / 2 / FILE_METADATA_BYTES }
+        metadata_bytes / 2 / FILE_METADATA_BYTES
     }
 }
 
@@ -168,7 +171,7 @@ pub struct Measurement {
     /// is left.
     #[prost(message, required, tag = "3")]
     pub needed: Footprint,
-    /// See [`ClusterMap::keep_limit`].
+    /// The room for this keep and all others together.
     #[prost(message, required, tag = "4")]
     pub limit: Footprint,
 }

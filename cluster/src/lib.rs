@@ -2,6 +2,7 @@
 //! placement of parity groups.
 
 mod annex;
+mod annex_history;
 mod check;
 mod command;
 mod delta;
@@ -19,6 +20,7 @@ mod geometry;
 mod heartbeat_graph;
 mod history;
 mod impairment;
+mod indexed_annex;
 mod keeps;
 mod limits;
 mod map;
@@ -35,14 +37,17 @@ mod restore;
 mod setting;
 mod slices;
 mod space;
+mod space_limits;
 mod starting;
 mod state;
+mod tree_entry;
 mod trees;
 
 pub use annex::{
     Annex, AnnexChange, AnnexSettings, Impairment, ImpairmentCause, Impairments, Outage,
     UnresolvedLink,
 };
+pub use annex_history::{AnnexDelta, AnnexHistory};
 pub use command::AddDevice;
 pub use command::{AutoPrestage, SetSlice};
 pub use command::{
@@ -70,6 +75,7 @@ pub use geometry::{FailureDomain, Layout, candidates, layout, layout_over};
 pub use heartbeat_graph::{MONITORS_PER_NODE, monitored_by, monitors_of};
 pub use history::{Audience, MapHistory, MapUpdate};
 pub use impairment::{ImpairmentDecision, ImpairmentInput, decide_impairments};
+pub use indexed_annex::IndexedAnnex;
 pub use keeps::{Footprint, Keep, KeepChange, KeepCommand, KeepEnd, Measurement};
 pub use limits::MASS_FAILURE_TICKS;
 pub use map::{
@@ -90,9 +96,11 @@ pub use restore::{GENERATION_STRIDE, RestoreError, newest_survey, plan_restore, 
 pub use setting::{Setting, SettingValue, Unit};
 pub use slices::{DEFAULT_SLICE, parse_slice, slice_label, slice_labels, write_candidates};
 pub use space::{RebuildSpace, rebuild_shortfall, writable_bytes};
+pub use space_limits::{Shares, SpaceLimits, USER_SHARE_DIVISOR, UserLimit};
 pub use starting::{StartProgress, StartWatch};
 pub use state::ClusterState;
+pub use tree_entry::TreeEntry;
 pub use trees::{
-    Conclusion, Relocation, Substitute, TREES_MAX, Tree, TreeChange, TreeCommand, WriteBack,
-    path_chain,
+    Admission, Conclusion, Relocation, SCRATCH_MAX, Substitute, TREES_MAX, Tree, TreeChange,
+    TreeCommand, WriteBack, path_chain,
 };

@@ -156,6 +156,13 @@ settings! {
         change: |number| crate::AnnexChange::ReadCache(number != 0),
     });
 
+    "keep-share", Share,
+    "Share of the buffer that pinned, kept and scratch data may take; a user gets a quarter of it",
+    other(Storage::Annex {
+        read: |annex| annex.keep_percent().into(),
+        change: crate::AnnexChange::KeepShare,
+    });
+
     "lease", Millis,
     "Length of a node's lease; a failover waits for its end",
     map(lease_ms);

@@ -11,9 +11,9 @@ use crate::limits::MASS_FAILURE_TICKS;
 use crate::map::{ClusterMap, MapError};
 
 /// Version of the encoded state. A newer one is refused.
-const FORMAT_VERSION: u32 = 14;
+const FORMAT_VERSION: u32 = 15;
 /// The version that is written before format 23. The voters of release 0.5 can read it.
-const PREVIOUS_VERSION: u32 = 13;
+const VERSION_OF_FORMAT_22: u32 = 13;
 
 /// The state that commands change. It is byte-identical on voters that applied the same commands.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -68,7 +68,7 @@ impl ClusterState {
         let map = (self.map.epoch > 0).then(|| self.map.clone());
         let has_annex = self.map.has_annex();
         StateWire {
-            version: if self.annex.has_format_23() { FORMAT_VERSION } else { PREVIOUS_VERSION },
+            version: VERSION_OF_FORMAT_22 + self.annex.formats_after_22(),
             map,
             tick: self.tick.0,
             former_lease_ms: self.former_lease_ms,

@@ -1,19 +1,24 @@
 //! The registry of trees, in the annex. See decision 56.
 //!
-//! Voters apply the limits, so a change of them needs a new command version.
+//! Voters apply the limits on paths, so a change of them needs a new command version.
 
 use bb_proto::meta::{BfsHandle, PFid};
+use bb_proto::scratch::Scratch;
 use bb_proto::tree::{TreeInfo, TreeMode, TreeState};
 use bb_proto::{Failure, Fid};
 use prost::Message;
 
 use crate::annex::Annex;
 use crate::event::{Event, EventKind};
+use crate::space_limits::Shares;
 
-/// The most trees in a cluster.
-pub const TREES_MAX: usize = 256;
-/// The longest path of a root. With [`DEPTH_MAX`], it keeps a full registry below 256 KiB, so that
-/// the annex fits one reply beside the map.
+/// The most cached and write-back trees in a cluster.
+pub const TREES_MAX: u64 = 1_024;
+/// The most scratch directories in a cluster.
+pub const SCRATCH_MAX: u64 = 16_384;
+/// The most trees after a [`TreeChange::Start`]. An annex had to fit one reply before format 24.
+const STARTED_TREES_MAX: u64 = 256;
+/// The longest path of a root. With [`DEPTH_MAX`], it lets the list of all trees fit one reply.
 const PATH_BYTES_MAX: usize = 512;
 /// The most components in the path of a root.
 const DEPTH_MAX: usize = 20;
@@ -74,6 +79,23 @@ pub struct WriteBack {
     /// Present if the servers have created `root`, because the first one was lost.
     #[prost(message, optional, tag = "8")]
     pub substitute: Option<Substitute>,
+    /// Present for a scratch directory, which is never published. From format 24 on.
+    #[prost(message, optional, tag = "9")]
+    pub scratch: Option<Scratch>,
+}
+
+/// See [`TreeChange::Admit`].
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Admission {
+    /// The tree.
+    #[prost(message, required, tag = "1")]
+    pub tree: Tree,
+    /// The limits on the number of scratch directories if it is one, and otherwise of other trees.
+    #[prost(message, required, tag = "2")]
+    pub count: Shares,
+    /// The limits on the bytes that keeps and scratch directories reserve.
+    #[prost(message, required, tag = "3")]
+    pub space: Shares,
 }
 
 /// See [`WriteBack::substitute`].
@@ -125,7 +147,7 @@ pub struct Conclusion {
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct TreeCommand {
     /// The change.
-    #[prost(oneof = "TreeChange", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
+    #[prost(oneof = "TreeChange", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
     pub change: Option<TreeChange>,
 }
 
@@ -160,6 +182,9 @@ pub enum TreeChange {
     /// Makes a write-back tree follow its root.
     #[prost(message, tag = "9")]
     Relocate(Relocation),
+    /// Replaces [`Self::Start`] from format 24 on. It also changes the settings of a scratch directory.
+    #[prost(message, tag = "10")]
+    Admit(Admission),
 }
 
 /// The paths from "/" to the canonical `path`, both included.
@@ -193,6 +218,24 @@ impl Tree {
         path.strip_prefix(&self.path[..]).is_some_and(is_below)
     }
 
+    /// The settings of a scratch directory.
+    pub fn scratch(&self) -> Option<Scratch> {
+        self.write_back.as_ref()?.scratch
+    }
+
+    /// Whether the servers remove its files to make room.
+    pub fn evicts(&self) -> bool {
+        self.scratch().is_some_and(|settings| settings.evicts)
+    }
+
+    /// A phrase such as "cached tree".
+    pub fn kind(&self) -> String {
+        match self.scratch() {
+            Some(_) => "scratch directory".to_owned(),
+            None => format!("{} tree", self.mode().name()),
+        }
+    }
+
     /// Whether servers may cache and grant leases.
     pub fn is_active(&self) -> bool {
         self.state() == TreeState::Active
@@ -205,11 +248,17 @@ impl Tree {
 
     /// Names the tree in a message to the user `uid`, who may be unable to list its path.
     pub fn name_for(&self, uid: u32) -> String {
+        let noun = if self.scratch().is_some() { "scratch directory" } else { "tree" };
         if uid == 0 || uid == self.uid {
-            format!("the tree {}", self.label())
+            format!("the {noun} {}", self.label())
         } else {
-            format!("a tree of user {}", self.uid)
+            format!("a {noun} of user {}", self.uid)
         }
+    }
+
+    /// The command that ends it.
+    pub fn off_command(&self) -> &'static str {
+        if self.scratch().is_some() { "`bbctl scratch --off`" } else { "`bbctl tree off`" }
     }
 
     /// The part that clients get.
@@ -221,6 +270,7 @@ impl Tree {
         if let Some(details) = &self.write_back {
             info.failure.clone_from(&details.failure);
             info.moved_at = details.moved_at;
+            info.scratch = details.scratch;
             info.former_paths.clone_from(&details.former_paths);
         }
         info
@@ -240,7 +290,7 @@ impl Tree {
     }
 
     fn conclude(&mut self, conclusion: &Conclusion) {
-        let is_ending = self.id == conclusion.id && self.state() == TreeState::Ending;
+        let is_ending = self.state() == TreeState::Ending;
         let is_current = |it: &&mut WriteBack| it.ending == conclusion.ending && !it.is_sealed;
         if let Some(write_back) = self.write_back.as_mut().filter(|it| is_ending && is_current(it))
         {
@@ -283,39 +333,48 @@ impl Tree {
 }
 
 impl Annex {
-    /// The tree with this id.
+    /// All trees, sorted by path.
+    pub fn all_trees(&self) -> impl Iterator<Item = &Tree> + Clone {
+        self.trees.iter().map(|entry| &**entry)
+    }
+
+    /// The tree with this id. A server uses [`crate::IndexedAnnex::tree`].
     pub fn tree(&self, id: u64) -> Option<&Tree> {
-        self.trees.iter().find(|tree| tree.id == id)
+        self.all_trees().find(|tree| tree.id == id)
+    }
+
+    /// The trees whose root has the canonical `path`.
+    pub fn trees_at(&self, path: &[u8]) -> impl Iterator<Item = &Tree> {
+        let first = self.trees.partition_point(|tree| &tree.path[..] < path);
+        self.trees[first..].iter().map(|entry| &**entry).take_while(move |tree| tree.path == path)
     }
 
     /// The tree that contains the canonical `path`, in any state.
     pub fn tree_of(&self, path: &[u8]) -> Option<&Tree> {
-        self.trees.iter().find(|tree| tree.contains(path))
-    }
-
-    /// True in a scratch instance, which is one write-back tree and never syncs by age.
-    pub fn is_scratch(&self) -> bool {
-        let is_whole = |tree: &Tree| tree.path == b"/" && tree.write_back.is_some();
-        self.sync_age_seconds() < 0 && self.trees.iter().any(is_whole)
-    }
-
-    /// The trees of which `directory` is the root or an ancestor.
-    pub fn trees_through(&self, directory: Fid) -> impl Iterator<Item = &Tree> {
-        self.trees.iter().filter(move |tree| tree.fids.contains(&directory.into()))
+        let at = |above: &[u8]| {
+            let first = self.trees.partition_point(|tree| &tree.path[..] < above);
+            self.trees.get(first).filter(|tree| tree.path == above)
+        };
+        path_chain(path).find_map(at).map(|entry| &**entry)
     }
 
     /// Applies a change that takes effect at `epoch`.
     pub(crate) fn change_trees(&mut self, change: &TreeChange, epoch: u64) -> Result<(), String> {
         let trees = self.trees.iter_mut();
         match change {
-            TreeChange::Start(new) => self.start_tree(new, epoch)?,
+            TreeChange::Start(new) => {
+                self.start_tree(new, Shares::of_table(STARTED_TREES_MAX, 0), epoch)?;
+            }
+            TreeChange::Admit(admission) => self.admit_tree(admission, epoch)?,
             TreeChange::Activate(id) => trees
                 .filter(|tree| tree.id == *id && tree.state() == TreeState::Starting)
                 .for_each(|tree| tree.set_state(TreeState::Active)),
             TreeChange::End(id) | TreeChange::Abandon(id) => trees
                 .filter(|tree| tree.id == *id)
                 .for_each(|tree| tree.end(epoch, matches!(change, TreeChange::Abandon(_)))),
-            TreeChange::Conclude(conclusion) => trees.for_each(|tree| tree.conclude(conclusion)),
+            TreeChange::Conclude(conclusion) => trees
+                .filter(|tree| tree.id == conclusion.id)
+                .for_each(|tree| tree.conclude(conclusion)),
             TreeChange::Remove(id) => self.trees.retain(|tree| {
                 let has_names = tree.write_back.as_ref().is_some_and(|it| !it.is_sealed);
                 tree.id != *id || tree.state() != TreeState::Ending || has_names
@@ -341,7 +400,7 @@ impl Annex {
             return Ok(());
         };
         let old = &self.trees[index];
-        let mut new = Tree { path: to.path.clone(), fids: to.fids.clone(), ..old.clone() };
+        let mut new = Tree { path: to.path.clone(), fids: to.fids.clone(), ..Tree::clone(old) };
         let details = new.write_back.as_mut().ok_or("only a write-back tree follows its root")?;
         if details.root != to.root {
             let first_root =
@@ -366,16 +425,34 @@ impl Annex {
         {
             return Err("trees cannot be nested".into());
         }
-        self.trees[index] = new;
+        self.trees[index] = new.into();
         self.trees.sort_by(|one, other| one.path.cmp(&other.path));
         Ok(())
     }
 
-    fn start_tree(&mut self, new: &Tree, id: u64) -> Result<(), String> {
+    /// After an error, the caller discards the annex.
+    fn admit_tree(&mut self, admission: &Admission, id: u64) -> Result<(), String> {
+        let new = &admission.tree;
+        let before = Shares::sum(new.uid, self.reservations());
+        self.start_tree(new, admission.count, id)?;
+        let Some(settings) = new.scratch() else { return Ok(()) };
+        let entered = self.trees.iter_mut().find(|tree| tree.fids == new.fids);
+        if let Some(details) = entered.and_then(|tree| tree.write_back.as_mut()) {
+            details.scratch = Some(settings);
+        }
+        let after = Shares::sum(new.uid, self.reservations());
+        let fits = after.all <= admission.space.all && after.user <= admission.space.user;
+        if !fits && after.all > before.all {
+            return Err("another request has just taken the room".into());
+        }
+        Ok(())
+    }
+
+    fn start_tree(&mut self, new: &Tree, count_max: Shares, id: u64) -> Result<(), String> {
         new.check()?;
-        match self.trees.iter().find(|old| old.encloses(new) || new.encloses(old)) {
-            Some(old) if old.path == new.path && old.mode != new.mode => {
-                return Err(format!("it is a {} tree; turn that off first", old.mode().name()));
+        match self.all_trees().find(|old| old.encloses(new) || new.encloses(old)) {
+            Some(old) if old.path == new.path && old.kind() != new.kind() => {
+                return Err(format!("it is a {}; turn that off first", old.kind()));
             }
             Some(old) if old.path == new.path && old.fids == new.fids => return Ok(()),
             Some(old) => {
@@ -391,11 +468,22 @@ impl Annex {
         if self.forbids_trees {
             return Err("an administrator has forbidden new trees".into());
         }
-        if self.trees.len() >= TREES_MAX {
-            return Err(format!("the cluster has {TREES_MAX} trees already; turn one off first"));
+        let alike =
+            self.all_trees().filter(|old| old.scratch().is_some() == new.scratch().is_some());
+        let count = Shares::sum(new.uid, alike.map(|old| (old.uid, 1)));
+        let noun = if new.scratch().is_some() { "scratch directories" } else { "trees" };
+        if count.all >= count_max.all {
+            return Err(format!(
+                "the cluster has {} {noun} already; turn one off first",
+                count.all
+            ));
+        }
+        if count.user >= count_max.user {
+            return Err(format!("a user can have {} {noun}; turn one off first", count_max.user));
         }
         let at = self.trees.partition_point(|old| old.path < new.path);
-        self.trees.insert(at, Tree { id, state: TreeState::Starting.into(), ..new.clone() });
+        let entry = Tree { id, state: TreeState::Starting.into(), ..new.clone() };
+        self.trees.insert(at, entry.into());
         Ok(())
     }
 }
@@ -405,7 +493,10 @@ impl TreeChange {
     pub(crate) const fn is_write_back(&self) -> bool {
         matches!(
             self,
-            Self::Start(Tree { write_back: Some(_), .. }) | Self::Abandon(_) | Self::Conclude(_)
+            Self::Start(Tree { write_back: Some(_), .. })
+                | Self::Admit(Admission { tree: Tree { write_back: Some(_), .. }, .. })
+                | Self::Abandon(_)
+                | Self::Conclude(_)
         )
     }
 
@@ -422,15 +513,18 @@ impl TreeChange {
     /// The event to record if the change takes effect on `annex`.
     pub(crate) fn event(&self, annex: &Annex) -> Option<Event> {
         let (verb, tree) = match self {
-            Self::Start(tree) => ("start", tree),
+            Self::Admit(Admission { tree, .. }) if annex.trees_at(&tree.path).next().is_some() => {
+                ("change", tree)
+            }
+            Self::Start(tree) | Self::Admit(Admission { tree, .. }) => ("start", tree),
             Self::Relocate(to) => {
-                ("move", annex.trees.iter().find(|tree| tree.revision() == to.revision)?)
+                ("move", annex.all_trees().find(|tree| tree.revision() == to.revision)?)
             }
             Self::End(id) | Self::Abandon(id) => ("end", annex.tree(*id)?),
             Self::Conclude(Conclusion { id, failure: Some(_), .. }) => ("keep", annex.tree(*id)?),
             _ => return Some(Event::new(EventKind::Settings, 0, self.admin_action()?)),
         };
-        let text = format!("{verb} the {} tree {}", tree.mode().name(), tree.label());
+        let text = format!("{verb} the {} {}", tree.kind(), tree.label());
         Some(Event::new(EventKind::Tree, 0, text))
     }
 }

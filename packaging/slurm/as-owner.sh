@@ -6,10 +6,10 @@ set -uo pipefail
 source "$(dirname -- "$(readlink -f -- "$0")")/common.sh"
 
 for variable in timeout SLURM_JOB_ID SLURM_JOB_USER SLURM_ARRAY_JOB_ID SLURM_ARRAY_TASK_ID \
-    SLURM_JOB_NAME directory directives requeued; do
+    SLURM_JOB_NAME directory directives requeued BB_SCRATCH; do
     IFS= read -r -d '' "${variable?}" || exit 2
 done
-export "${!SLURM_@}" IM_CLIENT_INIT_TIMEOUT=${timeout:?} IM_CLIENT_COMMAND_TIMEOUT=$timeout
+export "${!SLURM_@}" BB_SCRATCH IM_CLIENT_INIT_TIMEOUT=${timeout:?} IM_CLIENT_COMMAND_TIMEOUT=$timeout
 
 # Runs bbctl under the name $1 until standard input ends. Slurm's user cannot signal the command.
 run() {

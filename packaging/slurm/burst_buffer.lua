@@ -18,6 +18,9 @@ local UNIT_SECONDS = {
     w = 604800, wk = 604800, week = 604800, d = 86400, day = 86400, h = 3600, hr = 3600, hour = 3600,
     m = 60, min = 60, minute = 60, s = 1, sec = 1, second = 1,
 }
+local SCRATCH_BYTES_MIN = 65536
+local UNIT_BASES = { [""] = 1024, i = 1024, ib = 1024, b = 1000 }
+local PLAIN_UNITS = { [""] = 1, b = 1, byte = 1, bytes = 1 }
 local EXCLUSIONS = { BUT = true, KEEP = true, EXCEPT = true, NOT = true }
 local REMARKS = {
     ";", "#%D", "[#:,]$", "^[([<!]", "^/[/*]", "^%-%-", "^\226\128[\147\148]", "^[-=>|&%%]+$",
@@ -143,6 +146,21 @@ local function check_time(words)
     end
 end
 
+-- Returns the mistake in the words after SCRATCH, if there is one.
+local function check_size(words)
+    local texts = {}
+    for index = 2, #words do
+        texts[#texts + 1] = words[index].text
+    end
+    local text = table.concat(texts, " ")
+    local number, prefix, suffix = text:lower():match("^([%d.]+) *([kmgtp]?)(%a*)$")
+    local base = prefix and (prefix == "" and PLAIN_UNITS[suffix] or prefix ~= "" and UNIT_BASES[suffix])
+    local bytes = base and (tonumber(number) or 0) * base ^ (("kmgtp"):find(prefix, 1, true))
+    if not bytes or bytes < SCRATCH_BYTES_MIN or bytes >= 2 ^ 64 then
+        return "SCRATCH takes a size of at least 64K, such as 500G, but '" .. shown(text) .. "' follows"
+    end
+end
+
 local function is_admire(text)
     return text:upper():gsub("^%-%-", ""):find("^ADM_")
 end
@@ -163,8 +181,11 @@ local function check_directive(text)
         return nil
     end
     local keyword = words[1].text:upper()
-    if not KEYWORDS[keyword] and keyword ~= "POLICY" then
-        local choices = "IN, CACHE_TREE, WRITE_BACK_TREE, KEEP, SYNC, PURGE, RETAIN, DISCARD or POLICY"
+    if keyword == "SCRATCH" then
+        return check_size(words)
+    elseif not KEYWORDS[keyword] and keyword ~= "POLICY" then
+        local choices = "IN, CACHE_TREE, WRITE_BACK_TREE, KEEP, SYNC, PURGE, RETAIN, DISCARD, "
+            .. "SCRATCH or POLICY"
         return "unknown keyword '" .. shown(words[1].text) .. "'; use " .. choices
     elseif #words == 1 then
         return words[1].text .. " needs at least one name"
@@ -184,7 +205,8 @@ local function resembles_directive(text)
     return first and (first:find("^#BB[-_]?LUA")
         or (first == "#BB" or first:find("^#BB[-_:]")
             or is_near(first, DIRECTIVE) and not first:find("BB_LUA$"))
-        and (KEYWORDS[second] or second == "POLICY" or second == "LUA" or is_admire(second)))
+        and (KEYWORDS[second] or second == "SCRATCH" or second == "POLICY" or second == "LUA"
+            or is_admire(second)))
 end
 
 -- Returns the word that ends the here-document of a command, which may be another job's script.
@@ -230,11 +252,19 @@ local function quoted(text)
     return "'" .. text:gsub("'", "'\\''") .. "'"
 end
 
--- True if Slurm passes on a directive of the script that starts with ADM_.
-local function has_admire(job_script)
-    local file, found = assert(io.open(job_script)), false
+local function is_scratch(keyword)
+    return keyword:gsub("[\"']", ""):upper() == "SCRATCH"
+end
+
+-- True if Slurm passes on a directive of the script whose first word `is_wanted` accepts.
+local function has_directive(job_script, is_wanted)
+    local file = io.open(job_script)
+    if not file then
+        return false
+    end
+    local found = false
     for line in file:lines() do
-        found = is_admire(line:match("^" .. DIRECTIVE .. "%s+(%S+)") or "")
+        found = is_wanted(line:match("^" .. DIRECTIVE .. "%s+(%S+)") or "")
         if found or line:find("^[^#\r]") then
             break
         end
@@ -322,18 +352,36 @@ function slurm_bb_job_process(job_script)
     file:close()
     if #mistakes > 0 then
         return slurm.ERROR, table.concat(mistakes, "\n")
-    elseif has_admire(job_script) then
+    end
+    if has_directive(job_script, is_scratch) then
+        local status, refusal = run("scratch")
+        if status ~= slurm.SUCCESS then
+            return status, refusal
+        end
+    end
+    if has_directive(job_script, is_admire) then
         return check_admire(job_script)
     end
     return slurm.SUCCESS
 end
 
--- These variables make task-prolog.sh and task-epilog.sh act. Slurm gives them to all steps, and then
--- sets the id of each but the batch step. That one could inherit an id from its submitter.
 function slurm_bb_paths(job_id, job_script, path_file)
-    if has_admire(job_script) then
+    local variables = ""
+    if has_directive(job_script, is_scratch) then
+        local status, output = run("scratch", job_id)
+        if status ~= slurm.SUCCESS then
+            return status, output
+        end
+        variables = "BB_SCRATCH=" .. output
+    end
+    -- These variables make task-prolog.sh and task-epilog.sh act. Slurm gives them to all steps, and
+    -- then sets the id of each but the batch step. That one could inherit an id from its submitter.
+    if has_directive(job_script, is_admire) then
+        variables = variables .. "BB_ADM_JOB=" .. job_id .. "\nSLURM_STEP_ID=\n"
+    end
+    if variables ~= "" then
         local file = assert(io.open(path_file, "a"))
-        assert(file:write("BB_ADM_JOB=", job_id, "\nSLURM_STEP_ID=\n"))
+        assert(file:write(variables))
         assert(file:close())
     end
     return slurm.SUCCESS
@@ -342,8 +390,11 @@ end
 slurm_bb_data_in, slurm_bb_test_data_in = staging_hooks("in")
 slurm_bb_data_out, slurm_bb_test_data_out = staging_hooks("out")
 
-function slurm_bb_job_teardown()
-    if slurm.SLURM_BB_BUSY then
+-- A job that is cancelled before its start, or with --hurry, has no stage-out.
+function slurm_bb_job_teardown(job_id, job_script, _, uid)
+    if job_script and has_directive(job_script, is_scratch) then
+        return run("teardown", job_id, uid)
+    elseif slurm.SLURM_BB_BUSY then
         return run("teardown")
     end
     return slurm.SUCCESS

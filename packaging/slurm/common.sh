@@ -8,6 +8,7 @@ cd / || exit
 
 export BB_SLURM_ADMIRE=0
 export BB_SLURM_LICENCES=burstbay
+export BB_SLURM_SCRATCH=
 export BB_SLURM_STAGING_JOBS=16
 export BB_SLURM_STAGE_TIMEOUT=86400
 export BB_SLURM_PROLOG_TIMEOUT=600
@@ -102,7 +103,8 @@ stage() {
     # as-owner.sh stops when its input ends, which also happens if Slurm kills these processes.
     exec {input}< <(
         exec 2>/dev/null
-        printf '%s\0' "$timeout" "$job" "$user" "$array" "$task" "$name" "$directory" "$directives" "$requeued"
+        printf '%s\0' "$timeout" "$job" "$user" "$array" "$task" "$name" "$directory" "$directives" \
+            "$requeued" "${scratch:-}"
         # Slurm waits for every process that a hook has started.
         trap 'kill $!; exit' TERM
         while { sleep 5 & } && wait $! && kill -0 $$ && "$is_wanted"; do :; done

@@ -1,6 +1,6 @@
 #!/bin/bash
-# The work of burst_buffer.lua, as Slurm's user: `status`, `check`, `teardown`, or
-# `in|out JOB [UID [polled]]`.
+# The work of burst_buffer.lua, as Slurm's user: `status`, `check`, `scratch [JOB]`,
+# `teardown [JOB [UID [polled]]]`, or `in|out JOB [UID [polled]]`.
 set -uo pipefail
 # shellcheck source=packaging/slurm/common.sh
 source "$(dirname -- "$(readlink -f -- "$0")")/common.sh"
@@ -22,6 +22,17 @@ if [[ $1 == check ]]; then
     exec timeout --signal=KILL 5 bbctl slurm check
 fi
 
+# The path of the job's scratch directory, which as-owner.sh gets from stage().
+scratch=${BB_SLURM_SCRATCH:+${BB_SLURM_SCRATCH%/}/job-${2:-}}
+if [[ $1 == scratch ]]; then
+    if [[ $scratch != /* ]]; then
+        echo "this site has not enabled SCRATCH; see BB_SLURM_SCRATCH in Burstbay's manual"
+        exit 1
+    fi
+    echo "$scratch"
+    exit 0
+fi
+
 # shellcheck source=packaging/slurm/slots.sh
 source "$scripts/slots.sh"
 
@@ -34,7 +45,16 @@ if [[ $1 == teardown ]]; then
         echo "the controller does not reply; the teardown is postponed"
         exit 1
     fi
-    exit 0
+    [[ -n ${2:-} && -n $scratch ]] || exit 0
+    uid=${3:-$(job_fields "$2" %U)}
+    if [[ -z $uid ]]; then
+        echo "squeue does not list the job, so $scratch may remain"
+        exit 0
+    fi
+    # A stage-out ignores the size.
+    job=$2 user='' array='' task='' name='' directory=$BB_SLURM_SCRATCH directives='#BB_LUA SCRATCH 1G'
+    stage out "$BB_SLURM_COMPLETING_TIMEOUT" true sudo --non-interactive --user="#$uid" -- | summary
+    exit
 fi
 
 # The exit status that makes the hook try again.

@@ -38,6 +38,7 @@ const STEPS: &[Step] = &[
     ("DISCARD spares the files of a requeued job", requeued),
     ("the tasks of an array, and srun --bb", |site| jobs(site, "array; interactive")),
     ("a job's output is a write-back tree", |site| jobs(site, "write_back_tree")),
+    ("a job's scratch directory ends with the job", scratch),
     ("a job is held until its input exists", |site| jobs(site, "missing_input")),
     ("a failed stage-out holds the next job", |site| jobs(site, "held_successor afterburstbuffer")),
     ("another user's private file is neither staged nor discarded", private_file),
@@ -130,6 +131,12 @@ pub fn call(site: &Site, host: &str, functions: &str) -> Outcome {
 /// Calls them on a compute node, which also serves as the login node.
 fn jobs(site: &Site, functions: &str) -> Outcome {
     call(site, CLIENT, &format!("source /srv/burstbay/admire.sh; {functions}"))
+}
+
+fn scratch(site: &mut Site) -> Outcome {
+    jobs(site, "scratch_is_refused")?;
+    call(site, CONTROLLER, "echo BB_SLURM_SCRATCH=/mnt/bb/job-scratch >>/etc/burstbay/slurm.env")?;
+    jobs(site, "scratch")
 }
 
 /// Boots all hosts, and adds their names and users.

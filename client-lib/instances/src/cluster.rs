@@ -177,7 +177,7 @@ impl Cluster {
         let request = TreeRequest {
             credentials,
             action: Some(TreeAction::WriteBack(b"/".to_vec())),
-            from: None,
+            ..TreeRequest::default()
         };
         let node = view.map.data_nodes().next().ok_or_else(|| invalid("no server has joined"))?;
         let call = self.observer.request(&node.address, Kind::Tree, &request, REQUEST_TIMEOUT * 5);

@@ -27,6 +27,7 @@ impl Client {
     forward! {
         as_client, "Client";
         fn lookup(place: Place<'_>) -> Entry;
+        fn statvfs_at(place: Place<'_>) -> bb_proto::meta::Space;
         fn root_inode() -> u64;
         fn is_in_tree(place: Place<'_>) -> bool;
         fn backing_in_tree(place: Place<'_>) -> Option<Attributes>;

@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use bb_cluster::{ClusterMap, Command};
 use bb_proto::cluster::{Propose, ProposeReply};
+use bb_proto::pins::{ReleasePins, Released};
 use bb_proto::quota::{GroupUsageReply, GroupUsageRequest};
 use bb_proto::rebuild::{Risk, RiskReply};
+use bb_proto::usage::UsageQuery;
 use bb_proto::{Failure, Kind, meta};
 use bb_transport::Address;
 use futures_util::future::join_all;
@@ -109,9 +111,10 @@ impl Observer {
     pub async fn group_usage(
         &self,
         map: &ClusterMap,
+        query: Option<UsageQuery>,
         timeout: Duration,
     ) -> Result<GroupUsageReply> {
-        let request = GroupUsageRequest::default();
+        let request = GroupUsageRequest { query, ..GroupUsageRequest::default() };
         let calls = map
             .data_nodes()
             .map(|node| self.request(&node.address, Kind::GroupUsage, &request, timeout));
@@ -120,6 +123,24 @@ impl Observer {
             replies.retain(Result::is_ok);
         }
         replies.into_iter().collect::<Result<_>>().map(GroupUsageReply::sum)
+    }
+
+    /// Asks all active nodes to unpin some of a user's files, and sums the replies. The caller repeats
+    /// that until every partition of the map has finished.
+    ///
+    /// # Errors
+    /// The first error of a node.
+    pub async fn release_pins(
+        &self,
+        map: &ClusterMap,
+        uid: u32,
+        timeout: Duration,
+    ) -> Result<Released> {
+        let request = ReleasePins { uid };
+        let calls = map
+            .data_nodes()
+            .map(|node| self.request(&node.address, Kind::ReleasePins, &request, timeout));
+        join_all(calls).await.into_iter().collect::<Result<_>>().map(Released::sum)
     }
 
     /// Asks all active nodes what the loss of `devices` would mean, and sums the replies. The sum

@@ -4,14 +4,16 @@ use std::time::Duration;
 
 use bb_cluster::{ClusterMap, writable_bytes, write_candidates};
 use bb_pgio::View as _;
-use bb_proto::meta::{self, Done, Space};
+use bb_proto::meta::{self, Done, NamespaceOp, Space};
 use bb_proto::rebalance::RebalanceStatus;
 use bb_proto::{Kind, NodeId};
 use futures_util::future::join_all;
 
 use super::observe::Observer;
 use crate::client::Client;
-use crate::error::Result;
+use crate::error::{Error, Result};
+use crate::namespace::entries::path_op;
+use crate::namespace::place::Place;
 
 /// A server replies from memory. Without its reply, only the backing file system counts.
 const LIMIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -22,13 +24,40 @@ impl Client {
         self.inner.rpc.slice().map(|name| name.to_string())
     }
 
-    /// Like [`Self::statvfs`]. If automatic sync and purge are off or cannot make room, `free` is
+    /// The space of the scratch directory that has `place`, or else that of the file system.
+    ///
+    /// # Errors
+    /// As for [`Self::statvfs`].
+    pub async fn statvfs_at(&self, place: Place<'_>) -> Result<Space> {
+        Ok(self.space_at(place).await?.0)
+    }
+
+    /// Also returns whether the space is that of a scratch directory.
+    async fn space_at(&self, place: Place<'_>) -> Result<(Space, bool)> {
+        let ask = async |place: Place<'_>| {
+            self.namespace_op(place.wrap(None, NamespaceOp::Statvfs(path_op(place)?))).await
+        };
+        let reply = match ask(place).await {
+            // The figures do not depend on the file, which may be removed or unreachable.
+            Err(error) if error.errno() != libc::ETIMEDOUT => ask(Place::Path(b"/")).await?,
+            reply => reply?,
+        };
+        let space = reply.space.ok_or_else(|| Error::Protocol("missing space".to_owned()))?;
+        let space =
+            if self.inner.is_scratch.get() { self.instance_space(space).await } else { space };
+        Ok((space, reply.scratch_tree != 0))
+    }
+
+    /// Like [`Self::statvfs_at`]. If automatic sync and purge are off or cannot make room, `free` is
     /// limited to what the buffer can still take, and the rest counts as reserved.
     ///
     /// # Errors
     /// As for [`Self::statvfs`].
-    pub async fn writable_space(&self) -> Result<Space> {
-        let mut space = self.statvfs(b"/").await?;
+    pub async fn writable_space(&self, place: Place<'_>) -> Result<Space> {
+        let (mut space, is_scratch) = self.space_at(place).await?;
+        if is_scratch {
+            return Ok(space);
+        }
         if let Ok(Some(bytes)) = self.inner.rt().timeout(LIMIT_TIMEOUT, self.write_limit()).await {
             let beyond = space.free.saturating_sub(bytes / space.block_bytes.max(1));
             space.free -= beyond;
@@ -38,7 +67,7 @@ impl Client {
     }
 
     /// Replaces the blocks of the file system that holds the names by those of the devices.
-    pub(crate) async fn scratch_space(&self, names: Space) -> Space {
+    async fn instance_space(&self, names: Space) -> Space {
         let size = self.buffer_capacity();
         let free = self.buffer_room().await;
         let [blocks, free] = [size, free].map(|bytes| bytes / names.block_bytes.max(1));

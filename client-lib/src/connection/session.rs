@@ -54,6 +54,8 @@ pub(crate) struct Session {
     pub identity: Identity,
     /// The digest of the active trees, as the server last reported it.
     pub trees: Cell<u64>,
+    /// The last scratch directory in which an operation has run, or 0.
+    pub scratch_tree: Cell<u64>,
     /// The usage outlives a lost session, and is reported in the next one.
     pub meters: Meters,
     is_reporting: Cell<bool>,
@@ -89,6 +91,7 @@ impl Session {
             mount_point: RefCell::default(),
             identity: Identity::default(),
             trees: Cell::new(0),
+            scratch_tree: Cell::new(0),
             meters: Meters::default(),
             is_reporting: Cell::new(false),
         });

@@ -270,14 +270,12 @@ impl Client {
         self.namespace_op(NamespaceOp::Access(op)).await.map(drop)
     }
 
-    /// Returns the file system's space and inode usage.
+    /// Returns the space and the inode usage of the file system, or of a scratch directory.
     ///
     /// # Errors
     /// [`Error`].
     pub async fn statvfs(&self, path: &[u8]) -> Result<Space> {
-        let reply = self.namespace_op(NamespaceOp::Statvfs(path_op(path)?)).await?;
-        let space = reply.space.ok_or_else(|| missing("space"))?;
-        Ok(if self.inner.is_scratch.get() { self.scratch_space(space).await } else { space })
+        self.statvfs_at(Place::Path(&validate_path(path)?)).await
     }
 
     /// Truncates by path.

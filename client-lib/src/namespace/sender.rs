@@ -107,6 +107,9 @@ impl NamespaceSender {
             change.finish(&reply);
         }
         let reply = reply?;
+        if reply.scratch_tree != 0 {
+            self.session.scratch_tree.set(reply.scratch_tree);
+        }
         self.rpc.payers().note_stamp(Stamp(reply.rules), self.rpc.rt().cached_now());
         Ok(self.session.identity.reply(reply))
     }

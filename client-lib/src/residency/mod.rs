@@ -5,9 +5,10 @@ mod keeps;
 pub mod lost;
 pub(crate) mod operations;
 pub(crate) mod publish;
+pub(crate) mod scratch;
 pub(crate) mod stranded;
 pub(crate) mod transfers;
-pub(crate) mod trees;
+mod trees;
 pub(crate) mod unreachable;
 
 use std::cell::Cell;

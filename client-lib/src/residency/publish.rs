@@ -105,7 +105,7 @@ impl Client {
     #[doc(hidden)]
     pub async fn has_tree_ended(&self, handle: &Handle) -> bool {
         let Some(id) = handle.tree() else { return false };
-        self.write_back_trees().await.is_ok_and(|trees| trees.iter().all(|tree| tree.id != id))
+        self.tree_request(TreeAction::Get(id)).await.is_ok_and(|reply| reply.trees.is_empty())
     }
 
     /// The write-back trees, with the paths of those that the caller can find from `place`.

@@ -33,7 +33,7 @@ impl Client {
         reply.trees.pop().ok_or_else(|| Error::Protocol("missing tree".to_owned()))
     }
 
-    /// All trees, sorted by path. A path is empty if the caller may not see it.
+    /// All trees other than scratch directories, sorted by path. A path is empty if the caller may not see it.
     ///
     /// # Errors
     /// [`Error`].
@@ -79,7 +79,7 @@ impl Client {
         }
     }
 
-    async fn retire(&self, action: TreeAction, tree: TreeInfo) -> Result<TreeInfo> {
+    pub(super) async fn retire(&self, action: TreeAction, tree: TreeInfo) -> Result<TreeInfo> {
         self.tree_request(action).await?;
         let mut pause = POLL_INTERVAL;
         loop {
@@ -125,7 +125,12 @@ impl Client {
         from: Option<PFid>,
     ) -> Result<TreeReply> {
         let credentials = self.inner.session.identity.credentials(&self.credentials);
-        let body = meta::encode(&TreeRequest { credentials, action: Some(action), from });
+        let body = meta::encode(&TreeRequest {
+            credentials,
+            action: Some(action),
+            from,
+            scratch: Vec::new(),
+        });
         let reply = self.inner.rpc.call_any(Kind::Tree, || body.clone()).await?;
         let reply: TreeReply = meta::decode(&reply.body)?;
         if reply.errno == 0 { Ok(reply) } else { Err(Error::errno_of(reply.errno, reply.refusal)) }

@@ -118,13 +118,9 @@ impl Client {
         if !reply.bytes.is_empty() {
             return Ok(Some(reply.bytes));
         }
-        let id = self.lookup(place).await?.handle.tree();
-        Ok(self
-            .write_back_trees()
-            .await?
-            .into_iter()
-            .find(|tree| Some(tree.id) == id && !tree.path.is_empty())
-            .map(|tree| tree.path))
+        let Some(id) = self.lookup(place).await?.handle.tree() else { return Ok(None) };
+        let tree = self.tree_request(TreeAction::Get(id)).await?.trees.pop();
+        Ok(tree.map(|tree| tree.path).filter(|path| !path.is_empty()))
     }
 
     async fn stranded_below(&self, roots: &[Vec<u8>]) -> Result<Vec<StrandedFile>> {

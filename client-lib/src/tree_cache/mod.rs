@@ -40,7 +40,7 @@ use futures_channel::oneshot;
 use futures_util::future::join_all;
 
 use self::directories::{Directories, NO_TREE};
-use self::discovery::Discovery;
+use self::discovery::{Discovery, UsedScratch};
 use self::invariant::holds;
 use self::lease::{Lease, Leases};
 use self::local_open::{LocalOpens, Sweep};
@@ -72,6 +72,7 @@ struct State {
     /// Its id as a holder, once it has taken a lease.
     id: u64,
     trees: Vec<Tree>,
+    scratch: UsedScratch,
     leases: Leases,
     store: Store,
     directories: Directories,

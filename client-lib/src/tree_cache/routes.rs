@@ -12,6 +12,8 @@ use super::store::{Cached, Origin};
 pub struct Tree {
     pub id: u64,
     pub is_write_back: bool,
+    /// A change of its ancestors recalls nothing.
+    pub is_scratch: bool,
     /// The components of the root's path.
     pub names: Vec<Vec<u8>>,
     /// The directories on that path, from "/" to the root.
@@ -128,11 +130,13 @@ impl State {
         self.trees.iter().filter_map(move |tree| {
             let (directory, name) = place?;
             let depth = tree.depth_of(directory)?;
-            (tree.names.get(depth)? == name || name.is_empty()).then(|| Step {
+            let is_outside = name.is_empty() || depth + 1 < tree.names.len();
+            let is_on_path = tree.names.get(depth)? == name || name.is_empty();
+            (is_on_path && !(is_outside && tree.is_scratch)).then(|| Step {
                 tree: tree.id,
                 directory: base.filter(|_| depth > 0).cloned().map(Arc::new),
                 name: name.to_vec(),
-                is_outside: name.is_empty() || depth + 1 < tree.names.len(),
+                is_outside,
             })
         })
     }

@@ -116,6 +116,7 @@ fn kernel_gets_no_timeout_after_a_recall_or_beyond_the_lease() {
 fn only_a_root_and_the_places_below_it_have_a_route() {
     let tree = Tree {
         id: 1,
+        is_scratch: false,
         is_write_back: false,
         names: vec!["a".into(), "t".into()],
         fids: [1, 2, 3].map(Fid).into(),

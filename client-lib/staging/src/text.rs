@@ -5,6 +5,8 @@ use std::path::Path;
 
 pub use bb_health::text::{bytes, counted, line, path};
 use bb_proto::meta::IDENTITY_DETAIL;
+use bb_proto::pins::LIMIT_DETAIL;
+use bb_proto::scratch::SYNC_REFUSAL;
 use bb_proto::write_back::SCRATCH_DETAIL;
 
 /// The strerror(3) text for `errno`.
@@ -44,7 +46,12 @@ pub fn client_error(error: &bb_client::Error) -> String {
         bb_client::Error::Errno { errno, detail } if detail.starts_with(IDENTITY_DETAIL) => {
             format!("{} ({})", errno_text(*errno), line(detail))
         }
-        bb_client::Error::Errno { detail, .. } if detail == SCRATCH_DETAIL => detail.clone(),
+        bb_client::Error::Errno { detail, .. }
+            if detail == SCRATCH_DETAIL || detail == SYNC_REFUSAL =>
+        {
+            detail.clone()
+        }
+        bb_client::Error::Errno { detail, .. } if detail.starts_with(LIMIT_DETAIL) => line(detail),
         bb_client::Error::Errno { errno, .. } => errno_text(*errno),
         other => other.to_string(),
     }

@@ -4,7 +4,7 @@ use bb_cluster::write_candidates;
 
 use super::evaluate::Health;
 
-const REMEDY: &str = "unpin some with `bbctl unpin`, or remove them";
+const REMEDY: &str = "see `bbadm usage`, and unpin some with `bbadm usage release`";
 /// Pins are named as the cause from this share of the used space on.
 const NAMED_PERCENT: u64 = 50;
 

@@ -8,13 +8,15 @@ use crate::annex::{Annex, AnnexChange, DirectoryLeases, Impairments, Outage};
 use crate::command::{
     ANNEX_VERSION, Change, CommandResult, DIRECTORY_LEASES_VERSION, DOMAINS_VERSION,
     FORMAT_11_VERSION, FORMAT_12_VERSION, FORMAT_13_VERSION, FORMAT_16_VERSION, FORMAT_19_VERSION,
-    FORMAT_20_VERSION, FORMAT_21_VERSION, FORMAT_23_VERSION, SYNC_AGE_VERSION, TREES_VERSION,
-    WRITE_BACK_VERSION,
+    FORMAT_20_VERSION, FORMAT_21_VERSION, FORMAT_23_VERSION, FORMAT_24_VERSION, SYNC_AGE_VERSION,
+    TREES_VERSION, WRITE_BACK_VERSION,
 };
 use crate::event::{Event, EventKind};
 use crate::former_replicas::{FormerReplica, FormerReplicas};
 use crate::map::{ClusterMap, NodeState};
+use crate::space_limits::SpaceLimits;
 use crate::state::ClusterState;
+use crate::trees::TreeChange;
 
 /// What a command means for the annex, if it takes effect.
 #[derive(Default)]
@@ -63,6 +65,11 @@ fn enable_format_23(annex: &mut Annex) {
     annex.read_cache.get_or_insert(true);
 }
 
+fn enable_format_24(annex: &mut Annex) -> &mut SpaceLimits {
+    enable_format_23(annex);
+    annex.space_limits.get_or_insert_default()
+}
+
 impl ClusterState {
     /// Gives a new cluster its `sync-age` and format 21.
     #[must_use]
@@ -86,10 +93,10 @@ impl ClusterState {
 
     /// Gives a new cluster the newest format, with the read cache on.
     #[must_use]
-    pub fn with_format_23(mut self) -> Self {
-        self.map.command_version = FORMAT_23_VERSION;
+    pub fn with_newest_format(mut self) -> Self {
+        self.map.command_version = FORMAT_24_VERSION;
         self.annex.epoch = self.map.epoch;
-        enable_format_23(&mut self.annex);
+        enable_format_24(&mut self.annex);
         self
     }
 
@@ -121,6 +128,9 @@ impl ClusterState {
             AnnexChange::EnableFormat20(()) => enable_format_20(&mut next),
             AnnexChange::EnableFormat21(()) => enable_format_21(&mut next),
             AnnexChange::EnableFormat23(()) => enable_format_23(&mut next),
+            AnnexChange::EnableFormat24(()) => _ = enable_format_24(&mut next),
+            AnnexChange::KeepShare(percent) => enable_format_24(&mut next).set_percent(*percent)?,
+            AnnexChange::UserLimit(limit) => enable_format_24(&mut next).set_user(*limit)?,
             AnnexChange::ReadCache(is_on) => {
                 enable_format_23(&mut next);
                 next.read_cache = Some(*is_on);
@@ -168,6 +178,9 @@ impl ClusterState {
             AnnexChange::Tree(command) => {
                 let change = command.change.as_ref().ok_or("command contains no change")?;
                 next.change_trees(change, self.map.epoch + 1)?;
+                if matches!(change, TreeChange::Admit(_)) {
+                    enable_format_24(&mut next);
+                }
             }
             AnnexChange::Keep(command) => {
                 let change = command.change.as_ref().ok_or("command contains no change")?;
@@ -228,6 +241,7 @@ impl ClusterState {
 /// The newest version among the commands that have left their mark in `annex`.
 fn command_version_of(annex: &Annex) -> u32 {
     let marks = [
+        (annex.has_format_24(), FORMAT_24_VERSION),
         (annex.has_format_23(), FORMAT_23_VERSION),
         (annex.directory_leases.is_some(), DIRECTORY_LEASES_VERSION),
         (annex.has_format_21, FORMAT_21_VERSION),

@@ -80,7 +80,7 @@ fn delayed_commands_never_skip_or_undo_a_state() {
         ([Activate(id), End(id)], TreeState::Starting),
     ] {
         assert_eq!(changes.map(|change| lead(&mut state, Command::tree(change))), ["", ""]);
-        assert_eq!(Vec::from_iter(state.annex.trees.iter().map(Tree::state)), [expected]);
+        assert_eq!(Vec::from_iter(state.annex.all_trees().map(Tree::state)), [expected]);
     }
     assert_eq!(count(&state, EventKind::Tree), 3);
 }
@@ -109,13 +109,18 @@ fn nested_malformed_and_forbidden_trees_are_rejected() {
 }
 
 #[test]
-fn full_registry_fits_a_quarter_of_a_reply() {
+fn full_registry_fits_a_reply() {
     let mut state = enabled(3);
-    for number in 0..TREES_MAX {
+    for number in 0..256 {
         assert_eq!(start(&mut state, &format!("{}/{number:473}", "/a".repeat(19))), "");
     }
     assert!(start(&mut state, "/b").contains("256 trees"));
     assert!(state.annex.encoded_len() < bb_proto::BODY_BYTES_MAX as usize / 4);
+    // From format 24 on, only a client's list must fit.
+    let count = usize::try_from(TREES_MAX).unwrap() + bb_proto::tree::SCRATCH_IDS_MAX;
+    let trees = vec![state.annex.trees[0].info(); count];
+    let list = bb_proto::tree::TreeReply { trees, ..Default::default() };
+    assert!(list.encoded_len() < bb_proto::BODY_BYTES_MAX as usize);
 }
 
 #[test]

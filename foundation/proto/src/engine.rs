@@ -38,6 +38,9 @@ pub struct EngineStatus {
     /// after an hour without such a purge.
     #[prost(uint64, optional, tag = "10")]
     pub purged_age_seconds: Option<u64>,
+    /// The data of scratch directories, which the node's other figures of buffered data leave out.
+    #[prost(uint64, tag = "11")]
+    pub scratch_bytes: u64,
 }
 
 /// The bytes that reads have fetched, by their source.

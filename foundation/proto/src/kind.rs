@@ -477,6 +477,16 @@ kinds! {
     KeepFile = 209: 22, Partition, Examined, Server, Residency, None;
     /// Asks for a node's figures of the keeps, and may announce a complete walk. Target: none.
     KeepSurvey = 210: 22, AllShards, None, Server, Node, None;
+    /// Asks for an allowance in a scratch directory, or for its usage. Target: the tree's owner.
+    ScratchSpace = 211: 22, Partition, Primary, Server, Names, None;
+    /// Counts or evicts a node's files of a scratch directory. Target: none.
+    ScratchSurvey = 212: 22, AllShards, None, Server, Names, None;
+    /// Reports a shard's pins, and asks for the room that is left. Target: partition 0.
+    Pins = 213: 22, Partition, Primary, Server, Residency, None;
+    /// An administrator unpins a user's files on a node. Target: none.
+    ReleasePins = 214: 22, AllShards, None, Admin, Residency, None;
+    /// Fetches a part of an annex that exceeds one reply. Target: none.
+    GetParcel = 215: 22, Node, None, Server, Membership, None;
 }
 
 #[cfg(test)]

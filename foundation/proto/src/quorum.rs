@@ -94,6 +94,9 @@ pub struct QuorumSurvey {
     /// The encoded event log (crate cluster), if the node is a voter.
     #[prost(bytes = "vec", tag = "14")]
     pub events: Vec<u8>,
+    /// Replaces `annex` if that is too large for the reply.
+    #[prost(message, optional, tag = "15")]
+    pub annex_parcel: Option<crate::meta::Parcel>,
 }
 
 /// The last record of a partition replica.

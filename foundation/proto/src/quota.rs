@@ -4,12 +4,17 @@ use std::collections::BTreeMap;
 
 use prost::Message;
 
+use crate::usage::{UsageQuery, UsageRow, merge_rows};
+
 /// The body of `GroupUsage`. Without orders, it asks for the usage of a node's regions.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct GroupUsageRequest {
     /// What to sync and purge. Only a server may send orders, and their reply is empty.
     #[prost(message, repeated, tag = "1")]
     pub orders: Vec<QuotaOrder>,
+    /// Asks for [`GroupUsageReply::rows`], which only administrators and servers may.
+    #[prost(message, optional, tag = "2")]
+    pub query: Option<UsageQuery>,
 }
 
 /// An order to sync and purge a group's oldest data.
@@ -44,6 +49,12 @@ pub struct GroupUsageReply {
     /// The caller is no administrator, and may see only these groups.
     #[prost(uint32, repeated, tag = "5")]
     pub visible: Vec<u32>,
+    /// The answer to [`GroupUsageRequest::query`].
+    #[prost(message, repeated, tag = "6")]
+    pub rows: Vec<UsageRow>,
+    /// The number of partitions whose servers know such queries.
+    #[prost(uint32, tag = "7")]
+    pub queried_partitions: u32,
 }
 
 /// The usage of one group.
@@ -91,6 +102,9 @@ impl GroupUsageReply {
                 sum.unattributed_bytes.saturating_add(reply.unattributed_bytes);
             sum.partitions = sum.partitions.saturating_add(reply.partitions);
             sum.visible.extend(reply.visible);
+            sum.rows.extend(reply.rows);
+            sum.queried_partitions =
+                sum.queried_partitions.saturating_add(reply.queried_partitions);
             for one in reply.groups {
                 let empty = || GroupUsage { gid: one.gid, ..GroupUsage::default() };
                 let all = groups.entry(one.gid).or_insert_with(empty);
@@ -104,6 +118,7 @@ impl GroupUsageReply {
         }
         sum.visible.sort_unstable();
         sum.visible.dedup();
+        sum.rows = merge_rows(sum.rows);
         Self { groups: groups.into_values().collect(), ..sum }
     }
 }

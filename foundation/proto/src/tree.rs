@@ -4,6 +4,7 @@ use prost::Message;
 
 use crate::Failure;
 use crate::meta::{BfsHandle, Credentials, PFid};
+use crate::scratch::{Scratch, ScratchStart};
 
 /// How Burstbay treats the names below a tree's root.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
@@ -85,6 +86,9 @@ pub struct TreeInfo {
     /// Its earlier paths, oldest first, as far as they fit into the registry.
     #[prost(bytes = "vec", repeated, tag = "9")]
     pub former_paths: Vec<Vec<u8>>,
+    /// Present if the write-back tree is a scratch directory.
+    #[prost(message, optional, tag = "10")]
+    pub scratch: Option<Scratch>,
 }
 
 /// Identifies a tree at one path. Both arguments are epochs, which no other tree has.
@@ -104,18 +108,25 @@ pub struct TreeRequest {
     #[prost(message, required, tag = "1")]
     pub credentials: Credentials,
     /// `None` for an action of a later release.
-    #[prost(oneof = "TreeAction", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
+    #[prost(oneof = "TreeAction", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 14, 15, 16")]
     pub action: Option<TreeAction>,
     /// For [`TreeAction::List`]: a directory that the caller has found. The reply also has the paths
     /// of the trees that the caller can find from there.
     #[prost(message, optional, tag = "12")]
     pub from: Option<PFid>,
+    /// For [`TreeAction::List`]: the ids of up to [`SCRATCH_IDS_MAX`] scratch directories that the
+    /// reply has too, if they exist.
+    #[prost(uint64, repeated, tag = "13")]
+    pub scratch: Vec<u64>,
 }
+
+/// See [`TreeRequest::scratch`].
+pub const SCRATCH_IDS_MAX: usize = 32;
 
 /// The actions of [`TreeRequest`]. Each is idempotent.
 #[derive(Clone, PartialEq, Eq, prost::Oneof)]
 pub enum TreeAction {
-    /// Returns all trees.
+    /// Returns all trees other than scratch directories, which are too many for that.
     #[prost(message, tag = "2")]
     List(()),
     /// Returns the tree that contains this path, if any.
@@ -146,6 +157,16 @@ pub enum TreeAction {
     /// Makes the write-back trees follow their roots, and lists those for which that fails.
     #[prost(message, tag = "11")]
     Moved(()),
+    /// Makes an empty directory a scratch directory, or changes the settings of one, and returns it.
+    #[prost(message, tag = "14")]
+    Scratch(ScratchStart),
+    /// Like [`Self::Abandon`] for the scratch directory with this id, whose files are all lost.
+    #[prost(uint64, tag = "15")]
+    Discard(u64),
+    /// Returns a page of the caller's scratch directories after this id, or for an administrator of
+    /// all. They are sorted by id.
+    #[prost(uint64, tag = "16")]
+    ListScratch(u64),
 }
 
 /// The reply to [`TreeRequest`].

@@ -81,6 +81,13 @@ pub enum Command {
     /// A directory that you own also becomes a cached tree; see `bbctl tree`.
     #[command(after_help = example("keep /datasets/coco --for 14d"))]
     Keep(crate::keep::KeepArgs),
+    /// Make a directory whose files never reach the backing file system.
+    ///
+    /// The directory must be empty, and is created if it is missing. Its size counts against your
+    /// limit, and a write beyond it fails. With --evict, old files are removed instead. A repeat
+    /// changes the settings. Without arguments, it lists your scratch directories.
+    #[command(after_help = example("scratch /work/kv --size 500G --evict lru"))]
+    Scratch(crate::scratch::ScratchArgs),
     /// The residency operations.
     #[command(flatten)]
     Residency(crate::residency::Command),

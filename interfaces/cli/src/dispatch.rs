@@ -57,6 +57,9 @@ pub fn bbctl(Bbctl { common: arguments, command }: &Bbctl) -> ExitCode {
         }
         Command::Mover(what) => return transfer::serve::run(arguments, what),
         Command::Keep(what) => with_session(arguments, async |s| crate::keep::run(s, what).await),
+        Command::Scratch(what) => {
+            with_session(arguments, async |s| crate::scratch::run(s, what).await)
+        }
         Command::Tree(what) => with_session(arguments, async |s| trees::run(s, what).await),
         Command::Rm(rm) => with_session(arguments, async |s| namespace::rm(s, rm).await),
         Command::Mkdir(mkdir) => {

@@ -4,7 +4,10 @@ use clap::Subcommand;
 
 const GROUPS: [(&str, &[&str]); 5] = [
     ("Stage data", &["keep", "prestage", "sync", "purge", "pin", "unpin", "frag-stat", "ops"]),
-    ("Work with files", &["ls", "stat", "cat", "cp", "mv", "rm", "mkdir", "tree", "data"]),
+    (
+        "Work with files",
+        &["ls", "stat", "cat", "cp", "mv", "rm", "mkdir", "scratch", "tree", "data"],
+    ),
     ("Run programs", &["run", "adhoc", "trace"]),
     ("Copy between tiers", &["transfer", "tiers", "dataset", "mover"]),
     ("Check usage, limits and settings", &["df", "job", "quota", "qos", "settings"]),

@@ -10,6 +10,7 @@ pub mod report;
 pub mod trace;
 pub mod version;
 
+mod confirm;
 mod connection;
 mod console;
 mod cp;
@@ -25,6 +26,7 @@ mod output;
 mod progress;
 mod residency;
 mod run;
+mod scratch;
 mod settings;
 mod slurm;
 mod space;

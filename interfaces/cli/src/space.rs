@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 
+use bb_client::Place;
 use bb_cluster::{layout_over, slice_label, writable_bytes, write_candidates};
 use bb_health::table::{Table, left, right};
 use bb_proto::DeviceId;
@@ -26,7 +27,7 @@ pub struct Df {
     /// How sizes are printed.
     #[command(flatten)]
     pub units: Units,
-    /// Fail unless this path exists in the buffer; the figures are the same for all paths
+    /// Fail unless this path exists in the buffer; in a scratch directory, also show its space
     pub path: Option<OsString>,
 }
 
@@ -75,7 +76,7 @@ struct Usage {
 
 impl Usage {
     /// Blocks that are reserved for root count as neither used nor free, as in df(1).
-    fn of_backing(space: &Space) -> Self {
+    fn of_space(space: &Space) -> Self {
         let size = |blocks: u64| blocks.saturating_mul(space.block_bytes);
         Self {
             capacity_bytes: size(space.blocks),
@@ -106,11 +107,15 @@ impl Usage {
 /// Prints the space. Returns the number of failures.
 pub async fn df(session: &Session, df: &Df) -> u64 {
     report::hold_errors();
-    if let Some(text) = &df.path
-        && let Err(error) = check_path(session, text.as_bytes()).await
-    {
-        session.report_error(error);
-        return session.failures();
+    let mut scratch = None;
+    if let Some(text) = &df.path {
+        match check_path(session, text.as_bytes()).await {
+            Ok(space) => scratch = space.as_ref().map(Usage::of_space),
+            Err(error) => {
+                session.report_error(error);
+                return session.failures();
+            }
+        }
     }
     let nodes = NodeStatuses::query(session).await;
     let map = session.client.map();
@@ -137,8 +142,10 @@ pub async fn df(session: &Session, df: &Df) -> u64 {
     let uneven_bytes = if_even.free_bytes.saturating_sub(free_bytes);
     let held = nodes.replies.iter().fold(ByteCounts::default(), |all, node| all.plus(&node.bytes));
     let unpublished: u64 = nodes.replies.iter().map(|node| node.unpublished_names()).sum();
+    let engines = nodes.replies.iter().filter_map(|node| node.engine.as_ref());
+    let scratch_bytes: u64 = engines.map(|engine| engine.scratch_bytes).sum();
     let backing = match session.client.statvfs(b"/").await {
-        Ok(space) => Some(Usage::of_backing(&space)),
+        Ok(space) => Some(Usage::of_space(&space)),
         Err(error) => {
             let context = "cannot query the backing file system";
             session.report_error(CommandError::from(error).context(context));
@@ -155,10 +162,11 @@ pub async fn df(session: &Session, df: &Df) -> u64 {
         buffer["pending_bytes"] = json!(held.pending);
         buffer["oldest_unsynced_seconds"] = json!(nodes.unsynced_seconds);
         buffer["clean_bytes"] = json!(held.clean);
+        buffer["scratch_bytes"] = json!(scratch_bytes);
         buffer["unpublished_names"] = json!(unpublished);
         let summary = json!({
             "buffer": buffer, "usable": usable, "data": data, "parity": parity,
-            "backing": backing, "unreachable_nodes": nodes.unreachable,
+            "backing": backing, "scratch": scratch, "unreachable_nodes": nodes.unreachable,
             "slice": slice.as_deref().map(slice_label), "uneven_bytes": uneven_bytes,
         });
         console::print_summary(summary);
@@ -170,9 +178,18 @@ pub async fn df(session: &Session, df: &Df) -> u64 {
     if let Some(backing) = backing {
         console::print(backing.row("backing file system", &df.units));
     }
+    if let Some(scratch) = scratch {
+        console::print(scratch.row("this scratch directory", &df.units));
+    }
     let [dirty, pending, clean] =
         [held.dirty, held.pending, held.clean].map(|size| df.units.preferring_units(size));
     console::print(format!("buffered data: {dirty} dirty, {pending} pending, {clean} clean"));
+    if scratch_bytes > 0 {
+        console::print(format!(
+            "scratch directories: {}",
+            df.units.preferring_units(scratch_bytes)
+        ));
+    }
     if let Some(seconds) = nodes.unsynced_seconds {
         console::print(crate::output::unsynced_age(seconds));
     }
@@ -189,11 +206,15 @@ pub async fn df(session: &Session, df: &Df) -> u64 {
     session.failures()
 }
 
-/// Fails unless the argument names files in the buffer, to which the figures then apply.
-async fn check_path(session: &Session, text: &[u8]) -> Result<(), CommandError> {
+/// Fails unless the argument names files in the buffer, to which the figures then apply. Returns the
+/// space of their scratch directory, if they are in one.
+async fn check_path(session: &Session, text: &[u8]) -> Result<Option<Space>, CommandError> {
+    let mut space = None;
     for path in Resolver::new(session, Effect::Harmless).existing(text).await? {
-        let found = session.client.stat(&path).await;
-        found.map_err(|error| CommandError::from(error).cannot("stat", &path))?;
+        let cannot = |error| CommandError::from(error).cannot("stat", &path);
+        if session.client.is_in_scratch(Place::Path(&path)).await.map_err(cannot)? {
+            space = Some(session.client.statvfs(&path).await.map_err(cannot)?);
+        }
     }
-    Ok(())
+    Ok(space)
 }

@@ -1,6 +1,6 @@
 -- Runs the hooks of burst_buffer.lua without Slurm: lua5.1 tests/hooks.lua, in packaging/slurm.
 
-slurm = { SUCCESS = 0, ERROR = -1 }
+slurm = { SUCCESS = 0, ERROR = -1, log_info = function() end }
 dofile("burst_buffer.lua")
 
 local function submit(script)
@@ -11,6 +11,16 @@ local function submit(script)
     local status, message = slurm_bb_job_process(path)
     os.remove(path)
     return status, message or ""
+end
+
+-- A stand-in for `controller.sh scratch` and `teardown`, which records its arguments.
+local popen = io.popen
+local calls = {}
+io.popen = function(command) -- luacheck: ignore
+    local arguments = command:match("controller.sh' (scratch [^>]*) 2>")
+        or command:match("' (teardown [^>]*) 2>")
+    calls[#calls + 1] = arguments
+    return popen(arguments and "echo /bb/job-7; echo =0" or command)
 end
 
 local count = 0
@@ -55,6 +65,21 @@ for _, directive in ipairs({ "ADM_input n[1-2][t]:/a b:/c", "--adm_adhoc_nodes=2
     assert(variables(script) == "BB_ADM_JOB=7\nSLURM_STEP_ID=\n")
 end
 assert(variables("#BB_LUA IN ADM_input\nsbatch <<E\n#BB_LUA ADM_adhoc_nodes 1\nE\n") == "")
+
+-- Only a job with SCRATCH gets the variable, and a teardown as its owner.
+assert(variables("#BB_LUA IN a\n#BB_LUA scratch 1G\n") == "BB_SCRATCH=/bb/job-7\n")
+local teardowns = { ["#BB_LUA SCRATCH 1G\n"] = "teardown 7 1000", ["#BB_LUA IN scratch\n"] = "" }
+for script, expected in pairs(teardowns) do
+    local path = os.tmpname()
+    local file = assert(io.open(path, "w"))
+    assert(file:write(script))
+    file:close()
+    calls = {}
+    assert(slurm_bb_job_teardown("7", path, "false", "1000") == slurm.SUCCESS)
+    assert(table.concat(calls) == expected)
+    os.remove(path)
+end
+io.popen = popen -- luacheck: ignore
 
 -- The options of sbatch, with a stand-in for `bbctl slurm options`.
 local errors, commands, reply = {}, {}, nil

@@ -428,7 +428,7 @@ pub fn group_permission(shared: &Shared, pg: PgId, fid: Fid, user: Option<u32>) 
 /// # Errors
 /// `EOPNOTSUPP` in a scratch instance, whose backing file system ends with it.
 pub fn check_sync(shared: &Shared) -> Result<(), Failure> {
-    if shared.annex().is_scratch() {
+    if shared.annex().is_scratch_instance() {
         return Err(Failure::errno(libc::EOPNOTSUPP, SCRATCH_DETAIL));
     }
     Ok(())

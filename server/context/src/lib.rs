@@ -27,7 +27,7 @@ use std::time::Duration;
 use bb_bfs::fencing::{Fencing, Waiter};
 use bb_bfs::process_id::ProcessId;
 use bb_bfs::{Bfs, BfsError, Writers};
-use bb_cluster::{Annex, ClusterMap, Domains, Event};
+use bb_cluster::{Annex, ClusterMap, Domains, Event, IndexedAnnex};
 use bb_commitlog::{Log, StreamId};
 use bb_pgio::{Primary, View, partition_lost};
 use bb_proto::qos::Stamp;
@@ -163,7 +163,7 @@ pub struct Shared {
     pub process_wide: ProcessWide,
     security: OnceCell<Security>,
     map: RefCell<Rc<ClusterMap>>,
-    annex: RefCell<Rc<Annex>>,
+    annex: RefCell<Rc<IndexedAnnex>>,
     domains: RefCell<Rc<Domains>>,
     rules: RefCell<Rc<Rules>>,
     rules_stamp: Cell<Stamp>,
@@ -232,7 +232,7 @@ impl Shared {
     }
 
     /// The annex of the map.
-    pub fn annex(&self) -> Rc<Annex> {
+    pub fn annex(&self) -> Rc<IndexedAnnex> {
         self.annex.borrow().clone()
     }
 
@@ -243,7 +243,7 @@ impl Shared {
             self.rules_stamp.set(self.rules().stamp());
         }
         self.domains.replace(Rc::new(annex.domains().table()));
-        *self.annex.borrow_mut() = Rc::new(annex);
+        *self.annex.borrow_mut() = Rc::new(annex.into());
     }
 
     /// The index of the annex's QoS rules.

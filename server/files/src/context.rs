@@ -8,6 +8,7 @@ use bb_bfs::process_id::ProcessId;
 use bb_bfs::{Bfs, BfsError, confirmed};
 use bb_context::{Context, Shared};
 use bb_proto::meta::{BfsHandle, Done, decode, encode};
+use bb_proto::scratch::scratch_fid;
 use bb_proto::{Code, Failure, Fid, Kind, PartitionId, RegionIndex, ServiceClass, partition_of};
 use bb_runtime::{Backoff, Rt};
 use bb_transport::{CallError, Caller, Outgoing};
@@ -198,7 +199,12 @@ impl FileContext {
 /// Computes a file's id: XXH3-128 over the BFS UUID, the handle's type and length (little-endian,
 /// 32 bits each), the handle and the birth time. Every node computes it, so it is part of the
 /// format.
+/// The id of a scratch file names its tree instead.
 pub fn fid_of(bfs_handle: &BfsHandle) -> Fid {
+    if let Some(fid) = scratch_fid(bfs_handle.handle_type, &bfs_handle.handle, bfs_handle.birth_ns)
+    {
+        return fid;
+    }
     let mut bytes = Vec::with_capacity(160);
     bytes.extend_from_slice(&bfs_handle.bfs);
     bytes.extend_from_slice(&bfs_handle.handle_type.to_le_bytes());

@@ -98,7 +98,7 @@ impl FileContext {
     pub fn all_trees(&self) -> Vec<u64> {
         let annex = self.shared.annex();
         // No file of the BFS is in a write-back tree.
-        annex.trees.iter().filter(|tree| tree.write_back.is_none()).map(|tree| tree.id).collect()
+        annex.listed_trees().filter(|tree| tree.write_back.is_none()).map(|tree| tree.id).collect()
     }
 
     /// Finds a path of a file. The kernel may report one from before another node's rename, so a
@@ -123,9 +123,13 @@ impl FileContext {
             return known(vec![tree]);
         }
         let annex = self.shared.annex();
-        let through: Vec<u64> = annex.trees_through(fid_of(file)).map(|tree| tree.id).collect();
-        let has_no_bfs_files = |tree: &Tree| tree.write_back.is_some() && tree.is_active();
-        if annex.trees.iter().all(has_no_bfs_files) || !through.is_empty() {
+        let fid = fid_of(file);
+        // Thousands of scratch directories can share an ancestor, whose changes must not recall in each
+        // of them. Mounts do not cache such an ancestor under a tree's lease.
+        let recalls = |tree: &&Tree| tree.scratch().is_none() || tree.root() == fid;
+        let through: Vec<u64> =
+            annex.trees_through(fid).filter(recalls).map(|tree| tree.id).collect();
+        if annex.has_only_active_write_back_trees() || annex.trees_through(fid).next().is_some() {
             return known(through);
         }
         match self.locate(file).await {

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
+use bb_context::generations::Generations;
 use bb_partition::Partition;
 use bb_proto::Fid;
 use bb_runtime::{Instant, Rt};
@@ -15,6 +16,9 @@ use super::opens::Opens;
 
 /// Further files wait for `sync-age`.
 const FILES_MAX: usize = 16_384;
+/// At least this many synced successors are remembered. The removal of another one counts as that of
+/// any synced file.
+const SUCCESSORS_MIN: usize = 4 * FILES_MAX;
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A shell can truncate and close a file before a program opens it to write.
 pub(crate) const WRITER_WAIT: Duration = Duration::from_secs(60);
@@ -27,6 +31,8 @@ struct Marked {
     expires_at: Instant,
     /// When a check first found new data and no writer.
     closed_at: Option<Instant>,
+    /// The file has lost no saved contents itself.
+    is_only_successor: bool,
 }
 
 /// The overwritten files of a shard that wait for their sync.
@@ -35,11 +41,19 @@ pub struct Overwritten {
     opens: Rc<Opens>,
     files: RefCell<BTreeMap<Fid, Marked>>,
     next_check: Cell<Instant>,
+    /// When the sync of each recent successor began.
+    synced_successors: RefCell<Generations<Fid, Instant>>,
 }
 
 impl Overwritten {
     pub(crate) fn new(rt: Rt, opens: Rc<Opens>) -> Rc<Self> {
-        Rc::new(Self { rt, opens, files: RefCell::default(), next_check: Cell::default() })
+        Rc::new(Self {
+            rt,
+            opens,
+            files: RefCell::default(),
+            next_check: Cell::default(),
+            synced_successors: RefCell::default(),
+        })
     }
 
     pub(crate) fn files(&self) -> impl Iterator<Item = Fid> + use<> {
@@ -47,13 +61,31 @@ impl Overwritten {
     }
 
     pub(crate) fn note_overwritten(&self, partition: &Rc<Partition>, fid: Fid) {
+        self.mark(partition, fid, false);
+    }
+
+    pub(crate) fn note_successor(&self, partition: &Rc<Partition>, fid: Fid) {
+        self.mark(partition, fid, true);
+    }
+
+    /// Whether the file was synced as a successor, and would not have been synced for its age yet.
+    pub(crate) fn is_young_successor(&self, fid: Fid, sync_age: Duration) -> bool {
+        self.synced_successors
+            .borrow()
+            .get(&fid)
+            .is_some_and(|at| self.rt.now().since(*at) < sync_age)
+    }
+
+    fn mark(&self, partition: &Rc<Partition>, fid: Fid, is_successor: bool) {
         let mut files = self.files.borrow_mut();
         if files.len() < FILES_MAX {
             let expires_at = self.rt.now() + WRITER_WAIT;
             let partition = Rc::downgrade(partition);
             // Continuous removals must not keep postponing the sync of a successor.
             let closed_at = files.get(&fid).and_then(|marked| marked.closed_at);
-            files.insert(fid, Marked { partition, expires_at, closed_at });
+            let is_only_successor =
+                is_successor && files.get(&fid).is_none_or(|marked| marked.is_only_successor);
+            files.insert(fid, Marked { partition, expires_at, closed_at, is_only_successor });
         }
         assert!(files.len() <= FILES_MAX, "the overwritten files are bounded");
     }
@@ -89,6 +121,11 @@ impl Overwritten {
             let is_due = now >= closed_at + SYNC_DELAY;
             if is_due {
                 closed.push((partition, *fid));
+                let mut synced = self.synced_successors.borrow_mut();
+                match marked.is_only_successor {
+                    true => synced.insert(*fid, now, SUCCESSORS_MIN),
+                    false => synced.remove(fid),
+                }
             }
             !is_due
         });

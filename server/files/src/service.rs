@@ -198,7 +198,13 @@ impl FileService {
                         check_server(peer)?;
                         self.removal_turns.serve(message.fid.into(), turn, self.ctx.rt.now())?;
                     }
-                    let state = self.stat(&partition, &message).await?;
+                    let mut state = self.stat(&partition, &message).await?;
+                    if message.before_removal {
+                        let seconds = self.ctx.shared.annex().sync_age_seconds();
+                        let sync_age = Duration::from_secs(seconds.try_into().unwrap_or(0));
+                        state.is_young_successor =
+                            self.overwritten.is_young_successor(message.fid.into(), sync_age);
+                    }
                     if message.set_id() != SetIdStep::None {
                         check_server(peer)?;
                         let fid = message.fid.into();

@@ -11,6 +11,10 @@
 //! | one directory on the path has another name, and the file has the same | `/run/new/model` |
 //! | a file that is written within a minute, and whose path differs at most in digits | `/run/step2/model` |
 //!
+//! A cache that keeps removing its oldest file would continue this for ever. If the removed file was a
+//! young successor itself and its directory is *crowded*, the first two rules therefore skip the files
+//! of that directory. A series of checkpoints still matches the others.
+//!
 //! These rules only choose the time of a sync, so a wrong match or a collision of keys is harmless.
 
 use std::cell::{Cell, RefCell};
@@ -86,7 +90,12 @@ impl<'a> OwnedPath<'a> {
             self.variable_names().filter(|[_, name, _]| name.iter().any(u8::is_ascii_digit));
         let similar = numbered
             .map(move |[before, name, after]| self.hash(&[before, &without_digits(name), after]));
-        similar.chain([self.hash(&[self.split().0])])
+        similar.chain([self.own_directory_key()])
+    }
+
+    /// The one of those keys that no other directory shares.
+    pub fn own_directory_key(self) -> u64 {
+        self.hash(&[self.split().0])
     }
 
     /// The keys that the file shares with files of the same name in other directories.
@@ -112,6 +121,10 @@ pub struct Successors {
     overwritten: Rc<Overwritten>,
     /// The keys for the next search.
     present: RefCell<BTreeSet<u64>>,
+    /// Those of them that skip crowded directories.
+    chained: RefCell<BTreeSet<u64>>,
+    /// The keys of the crowded directories, and when they expire.
+    crowded: RefCell<BTreeMap<u64, Instant>>,
     /// The keys for new writers, and when they expire.
     future: RefCell<BTreeMap<u64, Instant>>,
     is_searching: Cell<bool>,
@@ -123,6 +136,8 @@ impl Successors {
             rt,
             overwritten,
             present: RefCell::default(),
+            chained: RefCell::default(),
+            crowded: RefCell::default(),
             future: RefCell::default(),
             is_searching: Cell::new(false),
         })
@@ -144,14 +159,19 @@ impl Successors {
     ) -> Result<Response, Failure> {
         let rotation: Rotation = decode(&request.body)?;
         let now = self.rt.now();
-        let mut future = self.future.borrow_mut();
-        future.retain(|_, until| now < *until);
-        let room = KEYS_MAX.saturating_sub(future.len());
-        future.extend(rotation.future.iter().take(room).map(|key| (*key, now + WRITER_WAIT)));
-        let mut present = self.present.borrow_mut();
-        let room = KEYS_MAX.saturating_sub(present.len());
-        present.extend(rotation.present.iter().take(room));
-        assert!(present.len().max(future.len()) <= KEYS_MAX, "the keys are bounded");
+        for (table, keys) in [(&self.future, rotation.future), (&self.crowded, rotation.crowded)] {
+            let mut table = table.borrow_mut();
+            table.retain(|_, until| now < *until);
+            let room = KEYS_MAX.saturating_sub(table.len());
+            table.extend(keys.into_iter().take(room).map(|key| (key, now + WRITER_WAIT)));
+            assert!(table.len() <= KEYS_MAX, "the keys are bounded");
+        }
+        for (set, keys) in [(&self.present, rotation.present), (&self.chained, rotation.chained)] {
+            let mut set = set.borrow_mut();
+            let room = KEYS_MAX.saturating_sub(set.len());
+            set.extend(keys.into_iter().take(room));
+            assert!(set.len() <= KEYS_MAX, "the keys are bounded");
+        }
         if !self.is_searching.replace(true) {
             let this = self.clone();
             let host = host.clone();
@@ -164,14 +184,15 @@ impl Successors {
         loop {
             assert!(self.is_searching.get(), "only its own task ends a search");
             let keys = self.present.take();
-            if keys.is_empty() {
+            let chained = self.chained.take();
+            if keys.is_empty() && chained.is_empty() {
                 return self.is_searching.set(false);
             }
             let mut records = 0;
             for partition in host.partitions() {
                 records += partition.state().files.len() as u64;
                 let mut after = None;
-                while let Some(last) = self.mark_successors(&partition, after, &keys) {
+                while let Some(last) = self.mark_successors(&partition, after, &keys, &chained) {
                     after = Some(last);
                     self.rt.yield_to_io().await;
                 }
@@ -186,11 +207,18 @@ impl Successors {
         partition: &Rc<Partition>,
         after: Option<Fid>,
         keys: &BTreeSet<u64>,
+        chained: &BTreeSet<u64>,
     ) -> Option<Fid> {
         let state = partition.state();
         let now = self.rt.now();
+        let is_crowded = |file: OwnedPath<'_>| {
+            self.crowded.borrow().get(&file.own_directory_key()).is_some_and(|until| now < *until)
+        };
         let is_successor = |file: OwnedPath<'_>| {
             file.directory_keys().chain(file.name_keys()).any(|key| keys.contains(&key))
+                || !chained.is_empty()
+                    && file.directory_keys().any(|key| chained.contains(&key))
+                    && !is_crowded(file)
                 || self.is_awaited(file, now)
         };
         let mut last = None;
@@ -198,7 +226,7 @@ impl Successors {
             last = Some(fid);
             let has_name = !record.rare().dropping && !record.rare().hidden;
             if has_name && !record.is_synced() && OwnedPath::of(record).is_some_and(is_successor) {
-                self.overwritten.note_overwritten(partition, fid);
+                self.overwritten.note_successor(partition, fid);
             }
         }
         last
@@ -207,7 +235,7 @@ impl Successors {
     /// Checks whether a file that is being written or has got a new name is an awaited successor.
     pub(crate) fn note_if_awaited(&self, partition: &Rc<Partition>, fid: Fid, file: OwnedPath<'_>) {
         if self.is_awaited(file, self.rt.now()) {
-            self.overwritten.note_overwritten(partition, fid);
+            self.overwritten.note_successor(partition, fid);
         }
     }
 }

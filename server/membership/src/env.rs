@@ -16,6 +16,7 @@ use bb_transport::{Address, CallError, Caller, Outgoing};
 use prost::Message;
 
 use crate::RPC_TIMEOUT;
+use crate::parcels::Parcels;
 use crate::phases::Lifecycle;
 
 /// A status waits up to a second for the backing file system.
@@ -29,6 +30,7 @@ pub(crate) struct Env {
     pub(crate) caller: Rc<dyn Caller>,
     pub(crate) shared: Rc<Shared>,
     pub(crate) lifecycle: Lifecycle,
+    pub(crate) parcels: Parcels,
 }
 
 impl Env {

@@ -7,10 +7,11 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use bb_cluster::{
-    Annex, Audience, ClusterMap, MapDelta, MapHistory, MapUpdate, NodeEntry, NodeState,
+    Annex, AnnexDelta, AnnexHistory, Audience, ClusterMap, MapDelta, MapHistory, MapUpdate,
+    NodeEntry, NodeState,
 };
 use bb_commitlog::Log;
-use bb_proto::meta::{GetMap, GetMapReply, decode};
+use bb_proto::meta::{GetMap, GetMapReply, Parcel, decode};
 use bb_proto::{Failure, Kind, NodeId};
 use bb_transport::{Address, Peer, Role};
 use prost::Message;
@@ -19,6 +20,7 @@ use crate::NODE_REMOVED;
 use crate::env::Env;
 use crate::leader::Leader;
 use crate::local::LocalStore;
+use crate::parcels::PART_BYTES;
 use crate::process::Process;
 use crate::propose::Proposer;
 use crate::raft::group::RaftGroup;
@@ -38,6 +40,9 @@ pub(crate) struct MapFollower {
     history: RefCell<MapHistory>,
     /// A task of [`Self::refresh_map`] is running.
     fetching: Cell<bool>,
+    annex_history: RefCell<AnnexHistory>,
+    /// A task of [`Self::fetch_large_annex`] is running.
+    is_fetching_annex: Cell<bool>,
 }
 
 impl MapFollower {
@@ -52,7 +57,19 @@ impl MapFollower {
     ) -> Rc<Self> {
         let history = RefCell::new(MapHistory::new(&env.shared.map()));
         let fetching = Cell::new(false);
-        Rc::new(Self { env, log, local, process, group, leader, proposer, history, fetching })
+        Rc::new(Self {
+            env,
+            log,
+            local,
+            process,
+            group,
+            leader,
+            proposer,
+            history,
+            fetching,
+            annex_history: RefCell::default(),
+            is_fetching_annex: Cell::new(false),
+        })
     }
 
     /// Requests a newer map, from `from` or from the leader.
@@ -107,7 +124,9 @@ impl MapFollower {
     }
 
     pub(crate) fn apply_map_update(self: &Rc<Self>, reply: &GetMapReply) {
-        self.accept_annex(reply);
+        if !self.accept_annex(reply) {
+            return;
+        }
         let map = if reply.delta.is_empty() {
             if reply.map.is_empty() {
                 return;
@@ -125,18 +144,52 @@ impl MapFollower {
         }
     }
 
-    /// Installs the annex of a reply, if it has one.
-    fn accept_annex(&self, reply: &GetMapReply) {
-        match Annex::decode_annex(&reply.annex) {
-            Ok(annex) => self.install_annex(&annex),
-            Err(error) => tracing::debug!(%error, "ignoring the annex of a cluster map"),
+    /// Installs the annex of a reply, if it has one. Returns false if the reply's map must wait for an
+    /// annex that this node lacks.
+    fn accept_annex(self: &Rc<Self>, reply: &GetMapReply) -> bool {
+        if let Some(parcel) = &reply.annex_parcel {
+            self.fetch_large_annex(parcel.clone());
+            return false;
         }
+        if reply.annex_delta.is_empty() {
+            return self.install_encoded_annex(&reply.annex);
+        }
+        let Ok(delta) = decode::<AnnexDelta>(&reply.annex_delta) else { return false };
+        let epoch = delta.annex.epoch;
+        if let Some(annex) = delta.apply(&self.env.shared.annex()) {
+            self.install_annex(&annex);
+        }
+        self.env.shared.annex().epoch >= epoch
+    }
+
+    fn install_encoded_annex(&self, bytes: &[u8]) -> bool {
+        Annex::decode_annex(bytes)
+            .map(|annex| self.install_annex(&annex))
+            .inspect_err(|error| tracing::debug!(%error, "ignoring the annex of a cluster map"))
+            .is_ok()
+    }
+
+    /// Starts to fetch an annex, and then the map from the same server.
+    fn fetch_large_annex(self: &Rc<Self>, parcel: Parcel) {
+        if self.is_fetching_annex.replace(true) {
+            return;
+        }
+        let this = self.clone();
+        self.env.rt.spawn(async move {
+            let fetched = this.env.fetch_parcel(&parcel).await;
+            this.is_fetching_annex.set(false);
+            if fetched.is_ok_and(|bytes| this.install_encoded_annex(&bytes)) {
+                this.fetch_map_at(&parcel.address.as_str().into()).await;
+            }
+        });
     }
 
     /// Installs `annex` on all shards, if it is newer than the current one.
     fn install_annex(&self, annex: &Annex) {
-        if annex.epoch > self.env.shared.annex().epoch {
+        let old = self.env.shared.annex();
+        if annex.epoch > old.epoch {
             self.env.shared.set_annex(annex.clone());
+            self.annex_history.borrow_mut().note(&old, &self.env.shared.annex());
             self.local.persist_annex(annex);
             self.process.publish(ViewChange { map: true, ..ViewChange::default() });
             self.process.notice_maintenance();
@@ -238,15 +291,26 @@ impl MapFollower {
         let mut annex = self.env.shared.annex();
         // A node that has just started has only its stored map, which needs the stored annex.
         if annex.epoch == 0 {
-            annex = Rc::new(self.local.annex());
+            annex = Rc::new(self.local.annex().into());
         }
         if known >= annex.epoch {
             return reply;
         }
-        let annex = match role {
-            Role::Server => annex.encode_to_vec(),
-            Role::Client => annex.for_clients().encode_to_vec(),
-        };
-        GetMapReply { annex, ..reply }
+        if role == Role::Client {
+            return GetMapReply { annex: annex.for_clients().encode_to_vec(), ..reply };
+        }
+        let delta = self.annex_history.borrow().delta(known, &annex);
+        let delta =
+            delta.filter(|delta| annex.has_format_24() && delta.encoded_len() <= PART_BYTES);
+        if let Some(delta) = delta {
+            return GetMapReply { annex_delta: delta.encode_to_vec(), ..reply };
+        }
+        let mut bytes = annex.encode_to_vec();
+        match self.env.parcel_if_large(&annex, &mut bytes) {
+            None => GetMapReply { annex: bytes, ..reply },
+            annex_parcel => {
+                GetMapReply { annex_parcel, map: Vec::new(), delta: Vec::new(), ..reply }
+            }
+        }
     }
 }

@@ -58,6 +58,7 @@ mod local;
 mod moved_peers;
 mod new_commands;
 mod outdate;
+mod parcels;
 mod phases;
 mod process;
 mod propose;
@@ -157,7 +158,13 @@ impl Membership {
         local: Rc<LocalStore>,
         limits: PlanLimits,
     ) -> Rc<Self> {
-        let env = Rc::new(Env { rt, caller, shared, lifecycle: Lifecycle::default() });
+        let env = Rc::new(Env {
+            rt,
+            caller,
+            shared,
+            lifecycle: Lifecycle::default(),
+            parcels: Default::default(),
+        });
         let process = Process::new(env.clone());
         let group = RaftGroup::new(env.clone());
         let leader = Leader::new(env.clone(), group.clone(), limits);

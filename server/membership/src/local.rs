@@ -16,11 +16,13 @@ use prost::Message;
 
 /// Minimum time between two writes of the map. It bounds the log space that a burst of changes uses.
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
+/// The same time for each tree in the annex, if that is longer. It bounds the writes to 2 MB/s.
+const WRITE_INTERVAL_PER_TREE: Duration = Duration::from_micros(100);
 
 /// The newest version of the records of this stream.
-const FORMAT_VERSION: u32 = 15;
+const FORMAT_VERSION: u32 = 16;
 /// The version of a record without an annex of format 23. Release 0.5 can read it.
-const PREVIOUS_VERSION: u32 = 14;
+const VERSION_OF_FORMAT_22: u32 = 14;
 
 /// A record or snapshot of the stream. Fields that are set replace the previous values.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -118,9 +120,9 @@ impl LocalState {
 
     /// Encodes a snapshot.
     pub fn snapshot(&self) -> Vec<u8> {
-        let has_format_23 = self.annex.as_ref().is_some_and(Annex::has_format_23);
+        let later_formats = self.annex.as_ref().map_or(0, Annex::formats_after_22);
         LocalRecord {
-            version: if has_format_23 { FORMAT_VERSION } else { PREVIOUS_VERSION },
+            version: VERSION_OF_FORMAT_22 + later_formats,
             shards: self.shards,
             chunk_log2: Some(self.chunk.encode()).filter(|log2| *log2 != 0),
             map: Some(self.map.clone()),
@@ -193,7 +195,7 @@ impl LocalStore {
         boxed(|| async move {
             assert!(incarnation.0 > self.state.borrow().incarnation, "incarnations only increase");
             let record = LocalRecord {
-                version: PREVIOUS_VERSION,
+                version: VERSION_OF_FORMAT_22,
                 incarnation: Some(incarnation.0),
                 ..LocalRecord::default()
             };
@@ -213,8 +215,11 @@ impl LocalStore {
         // The state changes first, because a checkpoint may supersede the record at any time.
         let mark = self.state.borrow().mark() + 1;
         self.state.borrow_mut().mark = Some(mark);
-        let record =
-            LocalRecord { version: PREVIOUS_VERSION, mark: Some(mark), ..LocalRecord::default() };
+        let record = LocalRecord {
+            version: VERSION_OF_FORMAT_22,
+            mark: Some(mark),
+            ..LocalRecord::default()
+        };
         let bytes = record.encode_to_vec();
         let mut reservation = self.log.admit(Class::Control, bytes.len()).await?;
         self.log.append(Stream::Node.id(), &mut reservation, &bytes)?.durable.await?;
@@ -294,7 +299,9 @@ impl LocalStore {
                 // The log was closed, or has failed, which stops the node.
                 Err(error) => return tracing::debug!(%error, "failed to write the cluster map"),
             }
-            self.rt.sleep(WRITE_INTERVAL).await;
+            let trees = self.state.borrow().annex.as_ref().map_or(0, |annex| annex.trees.len());
+            let interval = WRITE_INTERVAL_PER_TREE * u32::try_from(trees).unwrap_or(u32::MAX);
+            self.rt.sleep(WRITE_INTERVAL.max(interval)).await;
         }
     }
 

@@ -6,7 +6,7 @@
 //!
 //! Every peer that passes the handshake can apply those commands, so no node is asked, and a node
 //! that is down cannot block a start. A later command waits for the confirmation of all nodes,
-//! and the Raft leader enables format 23 as soon as it has that.
+//! and the Raft leader enables the newest format as soon as it has that.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -50,16 +50,16 @@ impl Membership {
         }
     }
 
-    /// Returns once the cluster has format 23. Until then, it proposes that whenever this node is the
+    /// Returns once the cluster has format 24. Until then, it proposes that whenever this node is the
     /// Raft leader.
     pub async fn finish_upgrade(self: Rc<Self>) {
-        let enable = Command::annex(AnnexChange::EnableFormat23(()));
+        let enable = Command::annex(AnnexChange::EnableFormat24(()));
         self.joined().await;
-        while !self.env.shared.annex().has_format_23() {
+        while !self.env.shared.annex().has_format_24() {
             if self.leader() == Some(self.env.shared.node)
                 && let Err(failure) = self.change_annex(&enable).await
             {
-                tracing::debug!(%failure, "cannot enable format 23; will retry");
+                tracing::debug!(%failure, "cannot enable format 24; will retry");
             }
             self.env.rt.sleep(UPGRADE_INTERVAL).await;
         }

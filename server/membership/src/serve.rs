@@ -30,6 +30,7 @@ impl Membership {
             let body = request.body.as_slice();
             let reply = match request.header.kind {
                 Kind::GetMap => encode(&self.follower.get_map(decode(body)?, &request.peer)),
+                Kind::GetParcel => self.env.part_of_parcel(decode(body)?)?,
                 Kind::Events => encode(&self.events_for(decode(body)?, &request.peer).await?),
                 Kind::AdminPropose => encode(&self.handle_admin_propose(&request).await?),
                 Kind::Eject => encode(&self.handle_eject(&request).await?),

@@ -177,7 +177,7 @@ fn join_after(commands: Vec<Command>, lost_maps: u32) -> (Vec<Command>, ClusterS
         rt.timeout(Duration::from_secs(10), process.joined()).await.expect("the node joins");
         let state = leader.state.borrow().clone();
         assert_eq!(state.map.node(ME).map(NodeEntry::state), Some(NodeState::Active));
-        assert_eq!(*process.env.shared.annex(), state.annex);
+        assert_eq!(**process.env.shared.annex(), state.annex);
         let mut applied = leader.applied.take();
         assert!(matches!(applied.pop().and_then(|last| last.change), Some(Change::Started(_))));
         (applied, state)

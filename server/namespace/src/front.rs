@@ -307,7 +307,7 @@ fn paths_of(op: &Op) -> [Option<Vec<u8>>; 2] {
         Op::Fstat(proof) => {
             [synthetic(&proof.bfs_handle).map(|_| anchored(&proof.bfs_handle, b"")), None]
         }
-        Op::Statvfs(_) => [None, None],
+        Op::Statvfs(op) if op.path == b"/" => [None, None],
         Op::Create(op) => [Some(op.path.clone()), None],
         op => op.clone().paths_mut().map(|path| path.cloned()),
     }

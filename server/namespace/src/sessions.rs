@@ -170,7 +170,7 @@ impl SessionService {
                 mount_point: self.ctx.bfs.mount_point().unwrap_or_default().to_owned(),
                 uid,
                 gid,
-                trees: self.tree_digest(),
+                trees: self.ctx.shared.annex().tree_digest(),
                 rules: self.ctx.shared.rules_stamp().0,
             };
             Ok(Response::body(encode(&reply)))
@@ -232,7 +232,7 @@ impl SessionService {
                         (self.ctx.shared.map().epoch, self.ctx.shared.rules_stamp().0);
                     Ok(Response::body(encode(&SessionRenewReply {
                         epoch,
-                        trees: self.tree_digest(),
+                        trees: self.ctx.shared.annex().tree_digest(),
                         rules,
                     })))
                 }
@@ -271,13 +271,6 @@ impl SessionService {
         let owner = state.sessions.get(session).ok_or_else(no_session)?.open.owner;
         authorize::check_session(&self.ctx.shared, owner, peer)?;
         Ok(owner)
-    }
-
-    fn tree_digest(&self) -> u64 {
-        let annex = self.ctx.shared.annex();
-        bb_proto::tree::digest(
-            annex.trees.iter().filter(|tree| tree.is_active()).map(bb_cluster::Tree::revision),
-        )
     }
 
     fn renew_lease(&self, session: SessionId) {

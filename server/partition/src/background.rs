@@ -160,7 +160,7 @@ impl PartitionHost {
     }
 
     /// Sends `FreeBlocks` to a device, and returns the blocks that count as freed.
-    async fn free_blocks(
+    pub(crate) async fn free_blocks(
         &self,
         device: DeviceId,
         blocks: &[(PartitionId, PgId, u32)],

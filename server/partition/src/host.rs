@@ -19,6 +19,7 @@ use bb_runtime::{BufPool, Rt, boxed};
 use bb_transport::{Address, CallError, CallReply, Caller, Incoming, Outgoing, Response};
 use futures_util::future::{LocalBoxFuture, join_all};
 
+use super::allowances::Allowances;
 use super::handlers::set_id::CheckedEpochs;
 use super::handlers::single_flight::SingleFlight;
 use super::mutation::Mutation;
@@ -158,6 +159,8 @@ pub struct PartitionHost {
     /// Fetches of a file's truncate state that are in flight.
     pub(super) truncate_fetches: SingleFlight,
     pub(super) checked_epochs: CheckedEpochs,
+    /// The data that commits may add to scratch directories.
+    pub allowances: Allowances,
     pub(super) commits: super::commits_in_flight::CommitsInFlight,
 }
 
@@ -198,6 +201,7 @@ impl PartitionHost {
             holders: RefCell::default(),
             truncate_fetches: SingleFlight::default(),
             checked_epochs: CheckedEpochs::default(),
+            allowances: Allowances::default(),
             commits: Default::default(),
         });
         host.outbox.set_host(&host);
@@ -284,11 +288,14 @@ impl PartitionHost {
         self.meter.memory_bytes()
     }
 
-    /// Bytes by state, over all partitions of this node.
+    /// Bytes by state, over all partitions of this node. No sync waits for the data of scratch
+    /// directories, so it does not count as dirty.
     pub fn counts(&self) -> FragmentCounts {
         let mut sum = FragmentCounts::default();
         for partition in self.partitions() {
             sum.replace(&FragmentCounts::default(), &partition.state().regions.totals());
+            let scratch_bytes = partition.state().regions.scratch_bytes(&self.env.shared.annex());
+            sum.dirty = sum.dirty.saturating_sub(scratch_bytes);
         }
         sum
     }

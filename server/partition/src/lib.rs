@@ -22,6 +22,7 @@
 //! - Inline data is part of the state, so every snapshot of its partition contains it. It may use
 //!   half of the metadata budget; further data goes into blocks (decision 9).
 
+pub mod allowances;
 pub mod apply_commit;
 pub mod background;
 mod combiner;

@@ -149,6 +149,12 @@ impl ResidencyService {
                 "the server has no record of the file; open it again",
             ));
         };
+        match residency {
+            Kind::Sync if record.key.is_scratch() => return Err(bb_proto::scratch::sync_refusal()),
+            Kind::Pin => Box::pin(self.pins.admit(capability.fid, &record)).await?,
+            Kind::Unpin => Box::pin(self.pins.forget(capability.fid)).await,
+            _ => {}
+        }
         let end = match message.len {
             0 => u64::MAX,
             len => message.offset.saturating_add(len),

@@ -178,7 +178,11 @@ impl FileRunner {
         }
         job.started.set(true);
         self.locate_requester(job).await;
+        let is_scratch = job.record().is_ok_and(|record| record.key.is_scratch());
         match job.residency {
+            Kind::Sync if is_scratch => Err(bb_proto::scratch::sync_refusal()),
+            // All its data is in the buffer, and stays there.
+            Kind::Prestage | Kind::Pin if is_scratch => Ok(()),
             Kind::Pin => {
                 let _purge_lock = self.queue.exclude_automatic_purges(job.fid).await;
                 job.change_file(FileChange::SetPinned { pinned: true }).await

@@ -161,5 +161,5 @@ impl ResidencyService {
 
 pub(super) fn may_need_sync(record: &FileRecord) -> bool {
     let holds_changes = !record.runs.is_empty() || record.size != record.stamp.size;
-    holds_changes && !record.rare().dropping && !record.rare().deleted
+    holds_changes && !record.rare().dropping && !record.rare().deleted && !record.key.is_scratch()
 }

@@ -20,6 +20,7 @@
 //! | `region`, `region_request` | `RegionRunner` | the region-level half, and the deduplication of its requests |
 //! | `batch`, `lost` | | planning the I/O of a sync; counting and discarding lost data |
 //! | `keep` | `KeptFiles` | marking, loading and releasing the files of kept directories |
+//! | `pins` | `PinLimits` | counting pinned files, and keeping them within their limits |
 //! | `marks` | `Marks` | the region-level half of a discard |
 //! | `pack` | `Packer` | packing inline groups, and compacting mostly overwritten ones |
 //! | `group`, `group_io` | `Groups` | reading and writing parity groups |
@@ -52,6 +53,7 @@ mod lost;
 mod marks;
 mod pack;
 mod partitions;
+mod pins;
 pub mod publishing;
 mod queue;
 mod read_through;
@@ -69,12 +71,13 @@ use std::time::Duration;
 
 use bb_context::Context;
 use bb_files::{FileContext, FileService};
+use bb_proto::meta::{decode, encode};
 use bb_proto::{Failure, Kind};
 use bb_runtime::boxed;
 use bb_transport::{Incoming, Response};
 use futures_util::future::LocalBoxFuture;
 
-use self::auto::{Aging, ClusterPressure, PinnedCount, Quotas, Reports, Schedule};
+use self::auto::{Aging, ClusterPressure, Quotas, Reports, Schedule};
 use self::blocked::BlockedFiles;
 use self::cache::Fills;
 use self::file_run::FileRunner;
@@ -85,6 +88,7 @@ use self::keep::KeptFiles;
 use self::limits::Limits;
 use self::marks::Marks;
 use self::pack::Packer;
+use self::pins::PinLimits;
 use self::publishing::Publishing;
 use self::queue::OperationQueue;
 use self::read_through::BackingReader;
@@ -94,6 +98,7 @@ pub use self::auto::{NodeSpace, ShardUsage};
 pub use self::file_requests::PAGE_OPERATIONS;
 pub use self::flush::FAILURES_LISTED;
 pub use self::partitions::Partitions;
+pub use self::pins::{Room, room_of};
 
 /// Residency may hold the buffer pool's size divided by this number while it waits for more
 /// buffers. That is small enough never to starve other users. See invariant 14 (no deadlock when
@@ -128,7 +133,7 @@ pub struct ResidencyService {
     reports: Rc<Reports>,
     aging: Rc<Aging>,
     quotas: Rc<Quotas>,
-    pinned: Rc<PinnedCount>,
+    pins: PinLimits,
     has_full_device: Cell<bool>,
     started: Cell<bool>,
 }
@@ -185,7 +190,7 @@ impl ResidencyService {
             reports: Reports::new(ctx.clone()),
             aging: Aging::new(ctx.clone(), partitions.clone(), schedule.clone()),
             quotas: Quotas::new(ctx.clone(), partitions.clone(), schedule.clone()),
-            pinned: PinnedCount::new(ctx.clone(), partitions.clone(), files.clone()),
+            pins: PinLimits::new(ctx.clone(), partitions.clone(), files.clone()),
             has_full_device: Cell::new(false),
             kept: KeptFiles::default(),
             started: Cell::new(false),
@@ -236,6 +241,7 @@ impl ResidencyService {
         self.ctx.rt.spawn(async move { this.packer.compact_loop().await });
         self.ctx.rt.spawn(self.fills.clone().run());
         self.ctx.rt.spawn(self.clone().expire_uses());
+        self.ctx.rt.spawn(self.clone().enforce_pin_limits());
         self.ctx.rt.spawn(self.clone().refresh_access_times());
         let this = self.clone();
         self.ctx.rt.spawn(async move { this.kept.sweep_loop(&this.ctx, &*this.partitions).await });
@@ -272,8 +278,14 @@ impl ResidencyService {
                 Kind::AutoOperation => self.serve_automatic(partition()?, &request).await,
                 Kind::KeepFile => Box::pin(self.serve_keep_file(partition()?, &request)).await,
                 Kind::UsageReport => self.reports.serve(&request),
-                Kind::PinnedSpace => {
-                    Ok(Response::body(bb_proto::meta::encode(&self.pinned.space())))
+                Kind::PinnedSpace => Ok(Response::body(encode(&self.pins.count.space()))),
+                Kind::Pins => {
+                    partition()?;
+                    Ok(Response::body(encode(&self.pins.ledger.serve(decode(&request.body)?)?)))
+                }
+                Kind::ReleasePins => {
+                    let released = Box::pin(self.pins.release(decode(&request.body)?)).await?;
+                    Ok(Response::body(encode(&released)))
                 }
                 Kind::GroupUsage => self.quotas.serve(&request).await,
                 Kind::OperationList => self.serve_operation_list(&request).await,

@@ -96,7 +96,7 @@ impl KeepRegistry {
         if walk::is_write_back(&annex, &root.bfs_handle)
             || annex.tree_of(&path).is_some_and(|tree| tree.write_back.is_some())
         {
-            let why = "it is in a write-back tree; run `bbctl tree off` first";
+            let why = "it is in a write-back tree or a scratch directory, which cannot be kept";
             return Err(Failure::errno(libc::EINVAL, why));
         }
         self.check_listing(&user, &path).await.map_err(|error| to_failure(&error))?;

@@ -7,13 +7,16 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bb_bfs::{BfsError, confirmed};
-use bb_cluster::{ClusterMap, Command, Footprint, Keep, KeepChange, KeepEnd, Measurement};
+use bb_cluster::{
+    Annex, ClusterMap, Command, Footprint, Keep, KeepChange, KeepEnd, Measurement, Shares,
+};
 use bb_context::event_queue::unix_ms;
 use bb_files::context::to_failure;
-use bb_health::text::{bytes, counted};
+use bb_health::text::counted;
 use bb_proto::keep::{KeepFigures, KeepSurvey, KeepWalk};
 use bb_proto::meta::Credentials;
 use bb_proto::{Failure, Kind};
+use bb_residency::{Room, room_of};
 use futures_util::future::select;
 
 use super::walk::{Tally, Walk};
@@ -168,13 +171,10 @@ impl KeepRegistry {
         }
         let mut tally = self.walk(&keep, history).await?;
         let needed = tally.found;
-        let limit = self.ctx.shared.map().keep_limit(self.metadata_bytes_max);
         let before = keep.reserved.unwrap_or_default();
-        keep.reserved = self.reserve(&keep, needed, limit).await?;
-        let shortage = || {
-            let room = self.ctx.shared.annex().room_for_keep(keep.id, limit);
-            describe_shortage(needed, room, limit)
-        };
+        let room = self.room_for(&keep).await?;
+        keep.reserved = self.reserve(&keep, needed, room.with_other_keeps()).await?;
+        let shortage = || room.describe_shortage(needed);
         let Some(reserved) = keep.reserved else {
             let failure = Failure::errno(libc::ENOSPC, format!("it does not fit: {}", shortage()));
             return Err(Stop::End(Ending { cause: "it does not fit", failure, expired_ms: None }));
@@ -204,6 +204,27 @@ impl KeepRegistry {
         Ok(tally)
     }
 
+    async fn room_for(&self, keep: &Keep) -> Result<KeepRoom, Failure> {
+        let uid = keep.user.uid;
+        let space = room_of(&self.ctx, uid).await?;
+        let annex = self.ctx.shared.annex();
+        let reserved = |keep: &Keep| keep.reserved.unwrap_or_default();
+        let others = annex.keeps.iter().filter(|other| other.id != keep.id);
+        let files_max = self.ctx.shared.map().kept_files_max(self.metadata_bytes_max);
+        Ok(KeepRoom {
+            space: space.without(annex.keep(keep.id).map_or(0, |own| reserved(own).bytes)),
+            files_max: Shares::of_table(
+                files_max,
+                if self.ctx.bfs.is_single_user() { 0 } else { uid },
+            ),
+            files: Shares::sum(
+                uid,
+                others.clone().map(|other| (other.user.uid, reserved(other).files)),
+            ),
+            others: others.map(reserved).fold(Footprint::default(), Footprint::plus),
+        })
+    }
+
     /// Returns the keep's room afterwards.
     async fn reserve(
         &self,
@@ -213,7 +234,7 @@ impl KeepRegistry {
     ) -> Result<Option<Footprint>, Failure> {
         let measurement = Measurement { id: keep.id, path: keep.path.clone(), needed, limit };
         let annex = self.ctx.shared.annex();
-        let mut next = (*annex).clone();
+        let mut next = Annex::clone(&annex);
         next.measure_keep(&measurement);
         // Most rounds change nothing. A refusal must not rest on an old annex.
         if next.keeps != annex.keeps || keep.reserved.is_none() {
@@ -252,19 +273,28 @@ impl KeepRegistry {
     }
 }
 
-fn describe_shortage(needed: Footprint, room: Footprint, limit: Footprint) -> String {
-    if needed.files <= room.files {
-        return format!(
-            "it needs {}, and {} are left of the {} for kept data, which is half of the buffer",
-            bytes(needed.bytes),
-            bytes(room.bytes),
-            bytes(limit.bytes)
-        );
+/// The room that the other reservations leave for a keep.
+struct KeepRoom {
+    space: Room,
+    files_max: Shares,
+    /// The files of the other keeps.
+    files: Shares,
+    others: Footprint,
+}
+
+impl KeepRoom {
+    /// See [`Measurement::limit`].
+    fn with_other_keeps(&self) -> Footprint {
+        let files = self.files_max.minus(self.files).least();
+        Footprint { bytes: self.space.left().least(), files }.plus(self.others)
     }
-    format!(
-        "it has {}, and {} are left of the {} kept files that the servers' metadata can hold",
-        counted(needed.files, "file"),
-        room.files,
-        limit.files
-    )
+
+    fn describe_shortage(&self, needed: Footprint) -> String {
+        let files_left = self.files_max.minus(self.files).least();
+        if needed.files <= files_left {
+            return self.space.describe_shortage(needed.bytes);
+        }
+        let files = counted(needed.files, "file");
+        format!("it has {files}, and the servers' metadata has room for {files_left} more of yours")
+    }
 }

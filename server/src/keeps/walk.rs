@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use bb_bfs::anchor::anchored;
 use bb_bfs::{BfsError, FoundFile, confirmed};
-use bb_cluster::{Annex, Footprint, Keep};
+use bb_cluster::{Footprint, IndexedAnnex, Keep};
 use bb_files::FileContext;
 use bb_files::context::to_failure;
 use bb_files::service::reader_open;
@@ -29,10 +29,11 @@ const FILES_IN_FLIGHT: usize = 64;
 const CALLS_PER_ENTRY: u32 = 2;
 
 /// Whether a directory is the root of a write-back tree, or lies in one.
-pub(super) fn is_write_back(annex: &Annex, directory: &BfsHandle) -> bool {
-    let mut roots = annex.trees.iter().filter_map(|tree| tree.write_back.as_ref());
+pub(super) fn is_write_back(annex: &IndexedAnnex, directory: &BfsHandle) -> bool {
     synthetic_key(directory.handle_type, &directory.handle).is_some()
-        || roots.any(|details| details.root == *directory)
+        || annex
+            .tree_with_root(bb_files::fid_of(directory))
+            .is_some_and(|tree| tree.write_back.is_some())
 }
 
 /// The results of a walk.

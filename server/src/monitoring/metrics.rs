@@ -13,16 +13,21 @@ use bb_proto::kind::MetricClass;
 use bb_proto::meta::{DeviceHealth, NodeStatus};
 use bb_proto::qos::{Payer, Throttled};
 use bb_proto::rebalance::{RebalanceState, RebalanceStatus};
+use bb_proto::usage::{UsageBy, UsageRow};
 
 use super::families::{Families, Labels};
 use super::http::Reply;
+use super::names::{Id, Names};
 use super::sample::Sample;
 use crate::node::request_stats::RequestStats;
 
-pub(super) fn render(sample: &Sample, shows_names: bool) -> Reply {
+/// The most users, groups or directories with series of their own.
+const USAGE_ROWS_MAX: usize = 100;
+
+pub(super) fn render(sample: &Sample, names: &Names) -> Reply {
     let (cluster, node) = (text::uuid(&sample.cluster_id), sample.status.node.to_string());
     let mut out = Families::new(&[("cluster_id", &cluster), ("node_id", &node)]);
-    throttled(&mut out, &sample.throttled, shows_names);
+    throttled(&mut out, &sample.throttled, names.are_shown);
     let about = [("version", sample.status.version.as_str()), ("address", &sample.address)];
     out.add("info", "The release and the listen address of the server.", &about, 1.0);
     membership(&mut out, &sample.status);
@@ -30,6 +35,11 @@ pub(super) fn render(sample: &Sample, shows_names: bool) -> Reply {
     connections(&mut out, &sample.connections);
     devices(&mut out, sample);
     data(&mut out, &sample.status);
+    let help = "The age of the oldest data that waits for a sync, or 0.";
+    out.add("unsynced_age_seconds", help, &[], sample.unsynced_seconds as f64);
+    for (by, rows) in &sample.usage {
+        usage(&mut out, *by, rows, names);
+    }
     read_cache(&mut out, sample);
     shards(&mut out, sample);
     backing_file_system(&mut out, &sample.status);
@@ -182,6 +192,7 @@ fn data(out: &mut Families, status: &NodeStatus) {
     ]);
     out.add_all(&[], &[
         ("pinned_bytes", "Buffered bytes of pinned files.", engine.pinned_bytes),
+        ("scratch_bytes", "The data of scratch directories.", engine.scratch_bytes),
         ("fragments", "Fragments in the partitions that the server serves.", bytes.fragments),
         ("parity_groups", "Parity groups in the partitions that the server serves.", bytes.groups),
         ("unpublished_names", "Names in write-back trees that differ on the backing file system.", status.unpublished_names()),
@@ -197,6 +208,40 @@ fn data(out: &mut Families, status: &NodeStatus) {
         ("auto_purged_bytes_total", "Bytes that automatic purges dropped.", engine.purged_bytes),
         ("auto_sync_paused_files", "Files whose automatic sync is paused after an error.", engine.paused_files),
     ]);
+}
+
+/// Only the Raft leader reports these.
+fn usage(out: &mut Families, by: UsageBy, rows: &[UsageRow], names: &Names) {
+    let name_of = |row: &UsageRow| match by {
+        UsageBy::User => names.of(Id::User(row.id?)),
+        UsageBy::Group => names.of(Id::Group(row.id?)),
+        UsageBy::Directory => (!row.path.is_empty()).then(|| text::path(&row.path)),
+    };
+    // The smaller rows have the empty name. Two ids can have one name, and a series must be unique.
+    let mut sums = std::collections::BTreeMap::<String, UsageRow>::new();
+    for (rank, row) in rows.iter().enumerate() {
+        let name = (rank < USAGE_ROWS_MAX).then_some(row).and_then(name_of).unwrap_or_default();
+        let sum = sums.entry(name).or_default();
+        sum.bytes.add(row.bytes);
+        sum.limit_bytes = row.limit_bytes;
+    }
+    for (name, UsageRow { bytes, limit_bytes, .. }) in &sums {
+        for (state, amount) in
+            [("dirty", bytes.dirty), ("clean", bytes.clean), ("kept", bytes.kept)]
+        {
+            let labels = [("by", by.name()), ("name", name), ("state", state)];
+            out.add(
+                "cluster_usage_bytes",
+                "Buffered data by user, group or directory.",
+                &labels,
+                amount as f64,
+            );
+        }
+        if by == UsageBy::User && !name.is_empty() {
+            let help = "A user's limit on pinned, kept and scratch data.";
+            out.add("cluster_user_limit_bytes", help, &[("name", name)], *limit_bytes as f64);
+        }
+    }
 }
 
 #[rustfmt::skip]

@@ -156,10 +156,9 @@ impl Site {
         }
         match request.path.as_str() {
             "/metrics" => {
-                self.cached(&self.metrics, Query::Metrics, |sample| {
-                    metrics::render(&sample, self.names.are_shown)
-                })
-                .await
+                let query = |reply| Query::Metrics { with_usage: self.names.are_shown, reply };
+                self.cached(&self.metrics, query, |sample| metrics::render(&sample, &self.names))
+                    .await
             }
             "/status.json" => {
                 let render = |(sample, details): (Sample, Details)| {
@@ -192,7 +191,7 @@ impl Site {
     async fn cached<T>(
         &self,
         cache: &Cache,
-        query: fn(oneshot::Sender<T>) -> Query,
+        query: impl FnOnce(oneshot::Sender<T>) -> Query,
         render: impl FnOnce(T) -> Reply,
     ) -> Reply {
         let _turn = cache.turn.acquire(1).await;
@@ -210,7 +209,10 @@ impl Site {
         reply
     }
 
-    async fn sample<T>(&self, query: fn(oneshot::Sender<T>) -> Query) -> Result<T, &'static str> {
+    async fn sample<T>(
+        &self,
+        query: impl FnOnce(oneshot::Sender<T>) -> Query,
+    ) -> Result<T, &'static str> {
         const SILENT: &str = "the server does not respond";
         if let Ok(Some(sender)) = self.node.borrow_mut().try_recv() {
             self.sender.replace(Some(sender));

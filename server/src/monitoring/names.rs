@@ -1,5 +1,5 @@
 //! Decides which names the page reveals. Its token is shared and travels in clear text, so it names
-//! no job, user or group unless `show_names` is set, and never a file.
+//! no job, user, group or top directory unless `show_names` is set, and never a file.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -80,6 +80,8 @@ impl Names {
             "changed a QoS rule".clone_into(&mut event.text);
         } else if event.is(EventKind::Settings) && event.text.contains("quota") {
             "changed the quota of a group".clone_into(&mut event.text);
+        } else if event.is(EventKind::Settings) && event.text.contains("of user") {
+            "changed the limit of a user".clone_into(&mut event.text);
         }
         event
     }

@@ -14,8 +14,9 @@ use bb_proto::activity::{ActivityRequest, Counters, NodeActivity};
 use bb_proto::connections::ConnectionStatus;
 use bb_proto::meta::{self, NodeStatus, StatusRequest};
 use bb_proto::needs::PinnedSpace;
-use bb_proto::quota::GroupUsageReply;
+use bb_proto::quota::{GroupUsageReply, GroupUsageRequest};
 use bb_proto::rebalance::RebalanceStatus;
+use bb_proto::usage::{UsageBy, UsageQuery, UsageRow};
 use bb_proto::{DeviceId, Kind, NodeId, ServiceClass};
 use bb_runtime::mailbox::Receiver;
 use bb_transport::{Address, CallError, ConnectionTable, Outgoing};
@@ -36,7 +37,11 @@ const EVENTS_SHOWN: u32 = 100;
 /// What the monitoring thread asks for, and where the answer goes.
 pub(super) enum Query {
     /// Only the Raft leader polls the cluster, so the requests of a scrape grow with N, not N².
-    Metrics(oneshot::Sender<Sample>),
+    Metrics {
+        /// Whether the leader also has the data counted by user, group and directory.
+        with_usage: bool,
+        reply: oneshot::Sender<Sample>,
+    },
     Status(oneshot::Sender<(Sample, Details)>),
     History(oneshot::Sender<Vec<NodeActivity>>),
     Quotas(oneshot::Sender<(ClusterMap, Vec<GroupUsageReply>)>),
@@ -59,6 +64,9 @@ pub(super) struct Sample {
     pub status: NodeStatus,
     pub requests: RequestStats,
     pub activity: Counters,
+    pub unsynced_seconds: u64,
+    /// The whole cluster's data.
+    pub usage: Vec<(UsageBy, Vec<UsageRow>)>,
     pub log: DeviceStats,
     pub devices: Vec<(DeviceId, DeviceStats)>,
     pub block_tables: BlockTables,
@@ -107,9 +115,14 @@ pub(super) async fn answer(
         // A scrape must not wait for a status page's poll of a dead node.
         rt.spawn(async move {
             match query {
-                Query::Metrics(reply) => {
+                Query::Metrics { with_usage, reply } => {
                     let leads = node.membership().leader() == Some(node.context().shared.node);
-                    drop(reply.send(take(&node, leads, connections).await));
+                    let subjects = [UsageBy::User, UsageBy::Group, UsageBy::Directory];
+                    let subjects = subjects.into_iter().filter(|_| leads && with_usage);
+                    let usage = join_all(subjects.map(async |by| (by, usage(&node, by).await)));
+                    let (sample, usage) =
+                        Box::pin(join(take(&node, leads, connections), usage)).await;
+                    drop(reply.send(Sample { usage, ..sample }));
                 }
                 Query::Status(reply) => {
                     let both = Box::pin(join(take(&node, true, connections), details(&node)));
@@ -145,7 +158,7 @@ async fn take(node: &Rc<Shard>, polls: bool, connections: ConnectionStatus) -> S
     let activity = node.activity_totals().await;
     let cluster = || ClusterSample {
         map: (*map).clone(),
-        annex: (*annex).clone(),
+        annex: Annex::clone(&annex),
         pinned: PinnedSpace::sum(pinned.into_values().collect()),
         rebalance: node.rebalance_status(),
         replies: BTreeMap::from_iter(replies),
@@ -157,6 +170,8 @@ async fn take(node: &Rc<Shard>, polls: bool, connections: ConnectionStatus) -> S
         status,
         requests,
         activity,
+        unsynced_seconds: node.unsynced_seconds().await,
+        usage: Vec::new(),
         log,
         devices,
         block_tables,
@@ -198,6 +213,16 @@ async fn quotas(node: &Shard) -> (ClusterMap, Vec<GroupUsageReply>) {
     let nodes = map.data_nodes().filter(|_| !map.quotas.is_empty());
     let replies = ask::<GroupUsageReply>(node, nodes.collect(), Kind::GroupUsage, Vec::new()).await;
     ((*map).clone(), replies.into_values().collect())
+}
+
+/// The rows are empty until all partitions are counted, so that a graph shows no false drop.
+async fn usage(node: &Shard, by: UsageBy) -> Vec<UsageRow> {
+    let map = node.context().shared.map();
+    let query = UsageQuery { by: by.into(), depth: UsageQuery::DEPTH_DEFAULT };
+    let body = meta::encode(&GroupUsageRequest { query: Some(query), orders: Vec::new() });
+    let replies = ask(node, map.data_nodes().collect(), Kind::GroupUsage, body).await;
+    let usage = GroupUsageReply::sum(replies.into_values().collect());
+    if usage.queried_partitions == map.partition_count() { usage.rows } else { Vec::new() }
 }
 
 /// The replies of `nodes` to one request. A node that fails it is omitted.

@@ -87,7 +87,7 @@ impl Shard {
             let rows = shards.iter().flat_map(|(rows, _)| rows);
             accounts = busiest(rows.map(|row| (&row.account, &row.counters)), count);
         }
-        let ages = self.links.call_all(async |shard| shard.residency.unsynced_seconds()).await;
+        let unsynced_seconds = Some(self.unsynced_seconds().await);
         let totals = self.activity_totals().await;
         let (now, cpu) = (self.ctx.rt.now(), clock_gettime(ClockId::ProcessCPUTime));
         let process = Status::from_file("/proc/self/status").ok();
@@ -95,7 +95,7 @@ impl Shard {
             node: self.ctx.shared.node.0,
             incarnation: self.ctx.shared.incarnation.0,
             sampled_ns: now.as_nanos(),
-            unsynced_seconds: Some(ages.into_iter().flatten().max().unwrap_or(0)),
+            unsynced_seconds,
             totals,
             cpu_us: cpu.tv_sec.unsigned_abs() * 1_000_000 + cpu.tv_nsec.unsigned_abs() / 1_000,
             memory_bytes: process.as_ref().and_then(resident_bytes),
@@ -104,6 +104,12 @@ impl Shard {
             throttled: self.coordinator.waits.rows(only),
             history: if wanted.history { self.history.periods(now) } else { Vec::new() },
         }
+    }
+
+    /// The age of the node's oldest unsynced data, or 0.
+    pub(crate) async fn unsynced_seconds(&self) -> u64 {
+        let ages = self.links.call_all(async |shard| shard.residency.unsynced_seconds()).await;
+        ages.into_iter().flatten().max().unwrap_or(0)
     }
 
     /// The counters of the whole node.

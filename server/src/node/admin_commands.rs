@@ -8,6 +8,7 @@ use bb_proto::eject::Eject;
 use bb_proto::kind::Scope;
 use bb_proto::log_level::SetLogLevel;
 use bb_proto::meta::decode;
+use bb_proto::pins::ReleasePins;
 use bb_proto::quorum::RestoreQuorum;
 use bb_proto::{Failure, Kind};
 use bb_transport::{Incoming, Role};
@@ -55,6 +56,9 @@ fn describe(kind: Kind, body: &[u8]) -> Option<String> {
         }
         Kind::SetLogLevel => {
             format!("set the log level to {}", decode::<SetLogLevel>(body).ok()?.level)
+        }
+        Kind::ReleasePins => {
+            format!("release the pins of user {}", decode::<ReleasePins>(body).ok()?.uid)
         }
         Kind::StartScrub => "scrub".to_owned(),
         Kind::LostList => "list lost data".to_owned(),

@@ -155,7 +155,7 @@ pub async fn format(
     if let Some(seconds) = plan.sync_age_seconds {
         state = state.with_sync_age(seconds).with_directory_leases();
     }
-    let state = state.with_format_23();
+    let state = state.with_newest_format();
     let map = state.map.clone();
     create_raft_group(rt, &log, 1, state).await?;
     write_local_state(&log, NodeId(plan.node), &map, layout, plan.sizes).await?;

@@ -208,6 +208,7 @@ impl Shard {
                 self.leases.handle(&partition, &request).await
             }
             Handler::Transfers => boxed(|| self.transfers.serve(&self.partitions, &request)).await,
+            Handler::Names if kind != Kind::Names => self.names.serve_scratch(&request).await,
             Handler::Names => {
                 self.names.serve(&request, &|| self.check_accepts_writes(Role::Client)).await
             }

@@ -4,7 +4,7 @@
 use super::TreeRegistry;
 use super::roots::{REPLACED, fids_of};
 use bb_bfs::{BfsError, confirmed};
-use bb_cluster::{Command, Relocation, Tree, TreeChange};
+use bb_cluster::{Annex, Command, Relocation, Tree, TreeChange};
 use bb_files::context::to_failure;
 use bb_files::fid_of;
 use bb_mutants::Mutant;
@@ -21,6 +21,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const SEARCHES: u32 = 3;
 /// The most entries beside the old name of a moved directory that a search examines.
 const SIBLINGS_MAX: usize = 1_000;
+/// The leader checks this many scratch directories each time, and the next ones the next time.
+const SCRATCH_PER_INTERVAL: usize = 32;
 const TREES_IN_FLIGHT: usize = 8;
 
 fn join(directory: &[u8], name: &[u8]) -> Vec<u8> {
@@ -30,11 +32,12 @@ fn join(directory: &[u8], name: &[u8]) -> Vec<u8> {
 impl TreeRegistry {
     /// On the Raft leader, checks the roots for as long as the server runs.
     pub(super) async fn watch_roots(self) {
+        let mut after = 0;
         loop {
             self.ctx.rt.sleep(INTERVAL).await;
             let annex = self.ctx.shared.annex();
             if self.membership.leader() != Some(self.ctx.shared.node)
-                || annex.trees.iter().all(|tree| tree.write_back.is_none())
+                || !annex.has_write_back_trees()
             {
                 continue;
             }
@@ -42,7 +45,10 @@ impl TreeRegistry {
             if let Err(failure) = self.enable_format_16().await {
                 tracing::debug!(%failure, "cannot enable format 16; will retry");
             }
-            self.follow_roots().await;
+            let scratch = annex.trees_after(after).filter(|tree| tree.scratch().is_some());
+            let scratch: Vec<&Tree> = scratch.take(SCRATCH_PER_INTERVAL).collect();
+            after = scratch.get(SCRATCH_PER_INTERVAL - 1).map_or(0, |last| last.id);
+            self.follow_roots(scratch).await;
         }
     }
 
@@ -54,15 +60,16 @@ impl TreeRegistry {
         self.membership.change_annex(&Command::tree(TreeChange::EnableFormat16(()))).await
     }
 
-    /// Returns the trees that are not known to be at their paths afterwards.
-    pub(super) async fn follow_roots(&self) -> Vec<Tree> {
+    /// Checks all listed trees, and these scratch directories. Returns those that are not known to be
+    /// at their paths afterwards.
+    pub(super) async fn follow_roots(&self, scratch: Vec<&Tree>) -> Vec<Tree> {
         let annex = self.ctx.shared.annex();
         let follow = async |tree: &Tree| {
             let failure = Box::pin(self.follow(tree.id)).await.err()?;
             tracing::debug!(tree = tree.label(), %failure, "cannot follow a root; will retry");
             Some(tree.clone())
         };
-        stream::iter(&annex.trees)
+        stream::iter(annex.listed_trees().chain(scratch))
             .map(follow)
             .buffered(TREES_IN_FLIGHT)
             .filter_map(std::future::ready)
@@ -114,7 +121,7 @@ impl TreeRegistry {
             root: root.bfs_handle.clone(),
             inode: root.attributes.inode,
         };
-        let mut annex = (*self.ctx.shared.annex()).clone();
+        let mut annex = Annex::clone(&self.ctx.shared.annex());
         Ok(annex.relocate(&to, 0).is_ok().then_some(to))
     }
 

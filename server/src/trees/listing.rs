@@ -57,7 +57,11 @@ impl TreeRegistry {
         // The former path of a moved tree names it, unless another tree is there.
         if annex.tree_of(&path).is_none() {
             let was_there = |tree: &TreeInfo| tree.former_paths.last() == Some(&path);
-            let moved = annex.trees.iter().filter(|tree| was_there(&tree.info()));
+            let moved = annex.all_trees().filter(|tree| {
+                tree.write_back
+                    .as_ref()
+                    .is_some_and(|details| details.former_paths.last() == Some(&path))
+            });
             let moved = self.describe(moved, None, caller, peer).await?;
             if let Some(tree) = moved.into_iter().find(was_there) {
                 path = tree.path;
@@ -65,7 +69,7 @@ impl TreeRegistry {
         }
         // A root that was removed directly cannot be resolved. Any other user must resolve the
         // path, so that the reply confirms no guess about a private directory.
-        let is_own_root = match annex.trees.iter().find(|tree| tree.path == path) {
+        let is_own_root = match annex.trees_at(&path).next() {
             Some(tree) => {
                 tree.uid == caller.uid || self.check_control(tree, caller, peer).await.is_ok()
             }

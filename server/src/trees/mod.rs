@@ -6,25 +6,32 @@
 //! | `listing` | finds trees for a user, and hides the paths that the user may not see |
 //! | `following` | follows the root of a write-back tree after a direct move |
 //! | `moves` | follows the root of a cached tree after a rename |
+//! | `scratch` | starts and lists scratch directories |
 //! | `stages` | takes a tree through its states, with a barrier on all primaries between them |
 
 mod following;
 mod listing;
 mod moves;
 mod roots;
+mod scratch;
 mod stages;
 
 use std::rc::Rc;
 
-use bb_cluster::{Command, Keep, Tree, TreeChange};
+use bb_cluster::{Admission, Command, Keep, SCRATCH_MAX, Shares, TREES_MAX, Tree, TreeChange};
 use bb_context::authorize::effective_credentials;
 use bb_files::FileContext;
 use bb_membership::Membership;
 use bb_namespace::write_back::WriteBack;
 use bb_proto::meta::{decode, encode};
-use bb_proto::tree::{TreeAction, TreeBarrier, TreeMode, TreeReply, TreeRequest, TreeState};
+use bb_proto::scratch::ScratchStart;
+use bb_proto::tree::{
+    SCRATCH_IDS_MAX, TreeAction, TreeBarrier, TreeMode, TreeReply, TreeRequest, TreeState,
+};
 use bb_proto::{Code, Failure};
 use bb_transport::{Incoming, Peer, Response};
+
+use crate::rule_path::normalized;
 
 /// Changes the registry of trees. All its state is in the annex, so any node can continue the work
 /// of another.
@@ -73,17 +80,31 @@ impl TreeRegistry {
         } else if !is_current {
             return Err(Failure::new(Code::Busy, "this node serves no partition"));
         }
-        if matches!(action, TreeAction::Find(_) | TreeAction::Cache(_) | TreeAction::WriteBack(_)) {
-            self.follow_roots().await;
+        if let TreeAction::Find(path)
+        | TreeAction::Cache(path)
+        | TreeAction::WriteBack(path)
+        | TreeAction::Scratch(ScratchStart { path, .. }) = &action
+        {
+            let annex = shared.annex();
+            let path = normalized(path)?;
+            self.follow_roots(
+                annex.trees_above(&path).filter(|tree| tree.scratch().is_some()).collect(),
+            )
+            .await;
         }
         let (annex, mut reply) = (self.ctx.shared.annex(), TreeReply::default());
         match action {
             TreeAction::List(()) => {
-                reply.trees = self.describe(&annex.trees, request.from, &caller, peer).await?;
+                let named =
+                    request.scratch.iter().take(SCRATCH_IDS_MAX).filter_map(|id| annex.tree(*id));
+                let trees =
+                    annex.listed_trees().chain(named.filter(|tree| tree.scratch().is_some()));
+                reply.trees = self.describe(trees, request.from, &caller, peer).await?;
             }
             TreeAction::Moved(()) => {
-                reply.trees =
-                    self.describe(&self.follow_roots().await, None, &caller, peer).await?;
+                reply.trees = self
+                    .describe(&self.follow_roots(Vec::new()).await, None, &caller, peer)
+                    .await?;
             }
             TreeAction::Get(id) => match annex.tree(id) {
                 Some(tree) => reply.trees = self.describe([tree], None, &caller, peer).await?,
@@ -98,10 +119,22 @@ impl TreeRegistry {
                 let new = self.new_tree(&caller, &path, TreeMode::WriteBack).await?;
                 reply.trees.push(self.start(new, &cause).await?.info());
             }
-            TreeAction::Retire(id) | TreeAction::Abandon(id) => {
+            TreeAction::Scratch(start) => {
+                reply.trees.push(self.start_scratch(&caller, &start, &cause).await?.info());
+            }
+            TreeAction::ListScratch(after) => {
+                reply.trees = self.list_scratch(after, &caller, peer).await?;
+            }
+            TreeAction::Retire(id) | TreeAction::Abandon(id) | TreeAction::Discard(id) => {
                 if let Some(tree) = annex.tree(id) {
                     self.check_control(tree, &caller, peer).await?;
-                    self.retire(id, action == TreeAction::Abandon(id), &cause).await?;
+                    // No command that saves a tree's files may discard them, and the reverse.
+                    if tree.scratch().is_some() != (action == TreeAction::Discard(id)) {
+                        let why =
+                            format!("it is a {}; end it with {}", tree.kind(), tree.off_command());
+                        return Err(Failure::errno(libc::EINVAL, why));
+                    }
+                    self.retire(id, action != TreeAction::Retire(id), &cause).await?;
                 }
             }
             TreeAction::Refresh(id) => {
@@ -135,7 +168,7 @@ impl TreeRegistry {
     pub(crate) async fn finish_for_keep(&self, keep: &Keep) {
         let annex = self.ctx.shared.annex();
         let is_due = |tree: &&Tree| keep.has_started(tree) && tree.state() == TreeState::Ending;
-        if let Some(tree) = annex.trees.iter().find(is_due)
+        if let Some(tree) = annex.listed_trees().find(is_due)
             && let Err(failure) = self.advance(tree).await
         {
             tracing::debug!(tree = tree.label(), %failure, "cannot end the tree of a keep");
@@ -143,12 +176,16 @@ impl TreeRegistry {
     }
 
     async fn start(&self, new: Tree, cause: &str) -> Result<Tree, Failure> {
-        let entered = || self.ctx.shared.annex().trees.iter().find(|t| t.path == new.path).cloned();
+        let entered = || self.ctx.shared.annex().trees_at(&new.path).next().cloned();
         if let Some(old) =
             entered().filter(|t| t.fids != new.fids || t.state() == TreeState::Ending)
         {
             if old.write_back.is_some() {
-                let why = "the write-back tree there is ending or was replaced; run `bbctl tree off` first";
+                let why = format!(
+                    "the {} there is ending or was replaced; run {} first",
+                    old.kind(),
+                    old.off_command()
+                );
                 return Err(Failure::errno(libc::EBUSY, why));
             }
             self.end(old.id, roots::REPLACED).await?;
@@ -161,14 +198,30 @@ impl TreeRegistry {
         if new.write_back.is_some() {
             self.enable_format_16().await?;
         }
-        let start = Command::tree(TreeChange::Start(new.clone())).because(cause);
-        self.membership.change_annex(&start).await?;
+        self.enter(&new, cause).await?;
         if let Some(tree) = entered() {
             self.advance(&tree).await?;
         }
         entered().filter(Tree::is_active).ok_or_else(|| {
             Failure::errno(libc::ECANCELED, "the tree was moved or turned off while it started")
         })
+    }
+
+    /// Enters a tree in the registry, within its user's limits.
+    async fn enter(&self, new: &Tree, cause: &str) -> Result<(), Failure> {
+        let uid = if self.ctx.bfs.is_single_user() { 0 } else { new.uid };
+        let admit = |count_max, space| {
+            let count = Shares::of_table(count_max, uid);
+            TreeChange::Admit(Admission { tree: new.clone(), count, space })
+        };
+        let change = if let Some(settings) = new.scratch() {
+            admit(SCRATCH_MAX, self.space_for_scratch(new, settings).await?)
+        } else if self.ctx.shared.annex().has_format_24() {
+            admit(TREES_MAX, Shares::default())
+        } else {
+            TreeChange::Start(new.clone())
+        };
+        self.membership.change_annex(&Command::tree(change).because(cause)).await
     }
 
     async fn refresh(&self, tree: &Tree) -> Result<(), Failure> {

@@ -1,7 +1,7 @@
 //! Makes a cached tree follow a rename of its root or of an ancestor. The tree has no state but its
 //! caches, so it ends and starts again.
 
-use bb_cluster::{Command, Tree, TreeChange};
+use bb_cluster::Tree;
 use bb_files::fid_of;
 use bb_proto::meta::{BfsHandle, Done, decode, encode};
 use bb_proto::tree::TreeMoved;
@@ -31,8 +31,7 @@ impl TreeRegistry {
         let new = self.at_new_path(old, moved).await?;
         self.end(old.id, cause).await?;
         let Some(new) = new else { return Ok(()) };
-        let start = Command::tree(TreeChange::Start(new.clone())).because(cause);
-        match self.membership.change_annex(&start).await {
+        match self.enter(&new, cause).await {
             // The root is in another tree now, or its path exceeds a limit.
             Err(failure) if failure.kind() == Code::Errno => return Ok(()),
             result => result?,
@@ -42,7 +41,7 @@ impl TreeRegistry {
         let this = self.clone();
         self.ctx.rt.spawn(async move {
             let annex = this.ctx.shared.annex();
-            this.advance(annex.trees.iter().find(|tree| tree.fids == new.fids)?).await.ok()
+            this.advance(annex.listed_trees().find(|tree| tree.fids == new.fids)?).await.ok()
         });
         Ok(())
     }

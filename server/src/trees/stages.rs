@@ -141,7 +141,7 @@ impl TreeRegistry {
                 self.ctx.rt.spawn(self.clone().watch_roots());
             }
             self.ctx.rt.sleep(RESUME_INTERVAL).await;
-            for tree in before.trees.iter().filter(|tree| !tree.is_active()) {
+            for tree in before.all_trees().filter(|tree| !tree.is_active()) {
                 if self.membership.leader() == Some(self.ctx.shared.node)
                     && self.ctx.shared.annex().tree(tree.id) == Some(tree)
                     && let Err(failure) = self.advance(tree).await

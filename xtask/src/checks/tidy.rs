@@ -66,7 +66,7 @@ const ALLOWED_IMPORTS: &[(&str, &str)] = &[
     ),
     (
         "server/residency",
-        "foundation/mutants foundation/proto foundation/runtime foundation/erasure rdma-transport cluster cluster/qos cluster/pgio server/bfs server/context server/partition server/files",
+        "foundation/mutants foundation/proto foundation/runtime foundation/erasure rdma-transport cluster cluster/health cluster/qos cluster/pgio server/bfs server/context server/partition server/files",
     ),
     (
         "server/namespace",

@@ -222,6 +222,37 @@ write_back_tree() {
     test -d "$published/later"
 }
 
+scratch_is_refused() {
+    create scratch
+    contains "$(! alice sbatch 2>&1 <<<$'#!/bin/sh\n#BB_LUA SCRATCH 8M\ntrue')" 'has not enabled SCRATCH'
+}
+
+has_no_scratch() { [[ -z $(ls -A /scratch/job-scratch) && -z $(bbctl scratch) ]]; }
+
+scratch() {
+    create scratch
+    mkdir --mode=1777 /mnt/bb/job-scratch
+    submit alice '#SBATCH --nodes=2' '#BB_LUA SCRATCH 8M' '#BB_LUA SYNC seen' 'set -e' \
+        'srun sh -c "echo x >\$BB_SCRATCH/\$SLURMD_NODENAME"' \
+        'test -z "$(ls -A "/scratch${BB_SCRATCH#/mnt/bb}")"' \
+        'echo $(ls "$BB_SCRATCH") $(df --output=size -BM "$BB_SCRATCH" | tail -n 1) >seen' \
+        '! dd if=/dev/zero of="$BB_SCRATCH/large" bs=1M count=9'
+    ends_as COMPLETED
+    same "$(cat "$bfs/seen")" 'bb3 bb4 8M'
+    await has_no_scratch
+
+    # This job has no stage-out.
+    submit alice '#BB_LUA SCRATCH 8M' 'touch "$BB_SCRATCH/file" started; sleep 600'
+    await test -e started
+    scancel --hurry "$job"
+    await has_no_scratch
+
+    submit alice '#BB_LUA SCRATCH 100T' true
+    await shows "$job" 'it does not fit'
+    scancel "$job"
+    await has_no_scratch
+}
+
 interactive() {
     create interactive
     same "$(alice timeout 180 srun --bb='#BB_LUA IN input' bash -c 'counts input')" '0 6 0'

@@ -85,14 +85,14 @@ groups:
             Add nodes or devices, or sync and purge files.
       - alert: BurstbayBufferFull
         expr: >-
-          max by (cluster_id, kind) (burstbay_cluster_warning{kind=~"buffer_full|metadata_full|log_full"}) == 1
+          max by (cluster_id, kind) (burstbay_cluster_warning{kind=~"buffer_full|slice_full|metadata_full|log_full"}) == 1
         for: 5m
         labels:
           severity: critical
         annotations:
           summary: "Writers wait for space in Burstbay cluster {{ $labels.cluster_id }}"
           description: >-
-            Sync and purge files, and check for pinned data and paused syncs.
+            `bbadm usage` shows whose data is there, and `bbadm cluster status` shows paused syncs.
       - alert: BurstbayNoAuthentication
         expr: >-
           max by (cluster_id) (burstbay_cluster_warning{kind="no_authentication"}) == 1
@@ -103,6 +103,18 @@ groups:
           summary: "Burstbay cluster {{ $labels.cluster_id }} runs without authentication"
           description: >-
             Anyone who can connect can act as any user. Replace the method `none` with munge.
+      # This rule matches every warning that has no rule of its own, so it also covers future ones.
+      - alert: BurstbayClusterWarning
+        expr: >-
+          max by (cluster_id, kind) (burstbay_cluster_warning{
+          kind!~"buffer_full|slice_full|metadata_full|log_full|no_authentication|sync_paused"}) == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Burstbay cluster {{ $labels.cluster_id }} has the warning {{ $labels.kind }}"
+          description: >-
+            `bbadm cluster status` shows the warning and its remedy.
       - alert: BurstbayDeviceFailed
         expr: >-
           burstbay_device_up == 0

@@ -18,8 +18,12 @@ pub mod visit;
 use self::visit::Work;
 use crate::error::explain;
 use crate::session::Session;
+use crate::store::tree::NAMESPACE_REQUESTS_MAX;
+use bb_client::Place;
 use bb_proto::meta::Residency;
+use bb_proto::scratch::sync_refusal;
 use bb_proto::stranded::StrandedTotals;
+use futures_util::stream::{self, StreamExt};
 use std::collections::BTreeSet;
 
 pub use self::task::{Step, Summary, Task, Winner};
@@ -64,6 +68,7 @@ pub async fn sync(
 ) -> Synced {
     let SyncOptions { manner, files_first } = options;
     let mut synced = Synced::default();
+    let roots = if manner.recursive { &without_scratch(session, roots, work).await } else { roots };
     if !files_first {
         synced.published.add(session, roots, manner, work).await;
     }
@@ -83,6 +88,20 @@ pub async fn sync(
         synced.stranded = stranded;
     }
     synced
+}
+
+/// Reports the `roots` that are in scratch directories, and returns the others.
+async fn without_scratch(session: &Session, roots: &[Vec<u8>], work: &impl Work) -> Vec<Vec<u8>> {
+    let check = async |root: &Vec<u8>| {
+        // The walk reports a failure of the lookup.
+        if !session.client.is_in_scratch(Place::Path(root)).await.unwrap_or(false) {
+            return Some(root.clone());
+        }
+        work.fail(explain(sync_refusal().into()).cannot("sync", &session.shown(root)));
+        None
+    };
+    let checked = stream::iter(roots).map(check).buffered(NAMESPACE_REQUESTS_MAX);
+    checked.filter_map(std::future::ready).collect().await
 }
 
 /// Runs any other operation on the files at and below the `roots`.

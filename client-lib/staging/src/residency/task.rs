@@ -397,8 +397,11 @@ impl<'a, 't> Job<'a, 't> {
         let mut summary = self.summary.borrow_mut();
         summary.lost_files += u64::from(lost > 0);
         summary.lost_bytes += lost;
-        summary.dirty_files += u64::from(unsynced > lost);
-        summary.dirty_bytes += unsynced.saturating_sub(lost);
+        // No sync would let a purge drop the data of a scratch file.
+        if file.fid().scratch_tree().is_none() {
+            summary.dirty_files += u64::from(unsynced > lost);
+            summary.dirty_bytes += unsynced.saturating_sub(lost);
+        }
         Ok(())
     }
 }

@@ -8,6 +8,7 @@ use crate::invariant::check;
 use crate::store::tree::{Entries, Entry, Kind, SourceAttributes};
 use bb_client::walk::Node;
 use bb_mutants::Mutant;
+use bb_proto::scratch::SYNC_REFUSAL;
 use futures_util::future::{Either, FutureExt, select};
 use futures_util::stream::{self, StreamExt};
 use std::cell::RefCell;
@@ -256,6 +257,8 @@ impl<W: Work> Run<'_, W> {
                 history.missed.insert(Identity::of(file), error);
                 Ok(None)
             }
+            // The sync of a directory leaves out the scratch directories in it.
+            Err(error) if !is_root && error.to_string().ends_with(SYNC_REFUSAL) => Ok(None),
             Err(error) => {
                 history.failed.insert(file.path.clone());
                 Err(error)

@@ -349,6 +349,9 @@ pub struct FileState {
     /// True if the file is in a kept directory, so that no purge drops its clean data.
     #[prost(bool, tag = "26")]
     pub kept: bool,
+    /// Before a removal: the file is younger than `sync-age`, and was synced only as a successor.
+    #[prost(bool, tag = "27")]
+    pub is_young_successor: bool,
 }
 
 /// The reply to `RegionSlices`.

@@ -177,6 +177,37 @@ pub struct GetMapReply {
     /// With `map` or `delta`: a number for the failure domain of each node id (crate cluster).
     #[prost(uint32, repeated, tag = "5")]
     pub domains: Vec<u32>,
+    /// Replaces `annex`: its encoded changes since the caller's annex (crate cluster).
+    #[prost(bytes = "vec", tag = "6")]
+    pub annex_delta: Vec<u8>,
+    /// Replaces `annex` if that is too large. The reply then has no map.
+    #[prost(message, optional, tag = "7")]
+    pub annex_parcel: Option<Parcel>,
+}
+
+/// Names bytes that a server keeps for a while, because they exceed one reply.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Parcel {
+    /// The address of that server.
+    #[prost(string, tag = "1")]
+    pub address: String,
+    /// The XXH3-64 of the bytes.
+    #[prost(fixed64, tag = "2")]
+    pub hash: u64,
+    /// Their length.
+    #[prost(uint64, tag = "3")]
+    pub len: u64,
+}
+
+/// The body of `Kind::GetParcel`. The reply's body is the next bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct GetParcel {
+    /// See [`Parcel::hash`].
+    #[prost(fixed64, tag = "1")]
+    pub hash: u64,
+    /// The number of bytes that the caller has.
+    #[prost(uint64, tag = "2")]
+    pub offset: u64,
 }
 
 /// The identity under which calls on the backing file system run.

@@ -348,6 +348,9 @@ pub struct NamespaceReply {
     /// For a create: its directory afterwards.
     #[prost(message, optional, boxed, tag = "30")]
     pub directory: Option<Box<FoundEntry>>,
+    /// The id of the scratch directory in which the operation has run, or 0.
+    #[prost(uint64, tag = "31")]
+    pub scratch_tree: u64,
 }
 
 // A reply is copied at each of a dozen returns, so its large fields are boxed.

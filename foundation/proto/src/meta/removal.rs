@@ -78,4 +78,11 @@ pub struct Rotation {
     /// The keys of the successors that may be written next.
     #[prost(fixed64, repeated, tag = "2")]
     pub future: Vec<u64>,
+    /// Like `present`, for the removal of short-lived files that were successors themselves. These
+    /// keys do not match the files in a `crowded` directory.
+    #[prost(fixed64, repeated, tag = "3")]
+    pub chained: Vec<u64>,
+    /// The keys of those files' directories that have too many names for a set of checkpoints.
+    #[prost(fixed64, repeated, tag = "4")]
+    pub crowded: Vec<u64>,
 }

@@ -73,6 +73,11 @@ pub enum AdminCommand {
         #[command(subcommand)]
         command: super::quota::QuotaCommand,
     },
+    /// Show whose data is in the buffer, set a user's limit, or release a user's pins.
+    ///
+    /// Dirty data needs a sync, and clean data can be purged. Kept data cannot be evicted: it is that
+    /// of pinned files, kept directories and scratch directories. The sizes are without parity.
+    Usage(super::usage::UsageArgs),
     /// List, recover or discard the stranded files and the retained data of all users.
     ///
     /// A file is stranded if it has unsynced changes in the buffer, but cannot be reached on the

@@ -6,7 +6,7 @@ use super::arguments::{AdminCommand, Bbadm, ClusterCommand};
 use super::{
     auto_prestage, availability, bug_report, data, device, domain, drain, eject, events, flush,
     join, lost, observe, qos, quota, rebalance, restore_quorum, scrub, settings, status, stop, top,
-    trees, unmap,
+    trees, unmap, usage,
 };
 use crate::documents;
 
@@ -29,6 +29,9 @@ pub fn bbadm(arguments: &Bbadm) -> ExitCode {
         AdminCommand::Report(what) => bug_report::run(what, connection),
         AdminCommand::Qos { command } => qos::as_admin(command, connection),
         AdminCommand::Quota { command } => quota::run(command, connection),
+        AdminCommand::Usage(what) => observe(connection, async |rt, observer, connection| {
+            usage::run(rt, observer, connection, what).await
+        }),
         AdminCommand::Data { command } => data::run("bbadm", command, connection, None),
         AdminCommand::Device { command } => device::run(command, connection),
         AdminCommand::Status(what)

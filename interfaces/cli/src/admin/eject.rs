@@ -12,7 +12,8 @@ use clap::Args;
 use serde_json::json;
 
 use super::node_name::{describe, resolve};
-use super::{POLL_TIMEOUT, confirm, rebuild_space, rebuild_wait, report_loss, report_unreachable};
+use super::{POLL_TIMEOUT, rebuild_space, rebuild_wait, report_loss, report_unreachable};
+use crate::confirm;
 use crate::connection::Connection;
 use crate::error::CommandError;
 use crate::output::{bytes, counted, time_ms};

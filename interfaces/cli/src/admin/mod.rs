@@ -5,7 +5,6 @@ pub mod arguments;
 pub mod auto_prestage;
 pub mod availability;
 pub mod bug_report;
-mod confirm;
 pub mod data;
 pub mod device;
 pub mod dispatch;
@@ -37,6 +36,7 @@ mod table;
 pub mod top;
 pub mod trees;
 pub mod unmap;
+pub mod usage;
 
 use std::io::Write;
 use std::process::ExitCode;

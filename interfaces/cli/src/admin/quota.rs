@@ -9,8 +9,9 @@ use bb_client::admin::{Change, Quota};
 use bb_client::{ClusterMap, Observer};
 use bb_health::table::{Table, left, right};
 use bb_proto::quota::{GroupUsage, GroupUsageReply};
+use bb_proto::usage::UsageQuery;
 use bb_runtime::Rt;
-use bb_staging::error::explain_refusal;
+use bb_staging::error::{explain, explain_refusal};
 use clap::{Args, Subcommand};
 use nix::unistd::{Gid, Group};
 use serde_json::json;
@@ -18,11 +19,11 @@ use serde_json::json;
 use super::{first_view, observe_as, print_result};
 use crate::connection::{Connection, ConnectionArgs};
 use crate::error::CommandError;
-use crate::output::{self, client_error};
+use crate::output;
 use crate::{FAILED, report};
 
 /// A server waits up to a second for its count.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// `bbctl quota`, `bbadm quota list`
 #[derive(Args, Debug)]
@@ -38,7 +39,8 @@ pub enum QuotaCommand {
     /// Set or remove the quota of a group.
     ///
     /// Passing the limit blocks no writer. The servers then sync and purge the group's oldest data,
-    /// until it holds 90 % of the limit. Pinned files count, but stay.
+    /// until it holds 90 % of the limit. Pinned, kept and scratch data counts, but stays.
+    /// `bbadm usage limit` limits that data.
     Set {
         /// The name or number of a Unix group
         #[arg(value_parser = group)]
@@ -79,7 +81,7 @@ fn group(text: &str) -> Result<u32, String> {
     }
 }
 
-fn group_name(gid: u32) -> Option<String> {
+pub(super) fn group_name(gid: u32) -> Option<String> {
     Some(Group::from_gid(Gid::from_raw(gid)).ok()??.name)
 }
 
@@ -129,7 +131,7 @@ async fn set(rt: &Rt, observer: &Observer, connection: &Connection, quota: Quota
 pub fn show(program: &'static str, what: &QuotaArgs, connection: &ConnectionArgs) -> ExitCode {
     observe_as(program, connection, async |rt, observer, connection| {
         let Some(view) = first_view(rt, observer, connection).await else { return FAILED };
-        let counted = count(rt, observer, connection, &view.map).await;
+        let counted = count(rt, observer, connection, &view.map, None).await;
         match counted.and_then(|usage| Ok((select(&view.map, &usage, what)?, usage))) {
             Ok((groups, usage)) => print(&view.map, &groups, &usage, connection.json),
             Err(error) => {
@@ -141,20 +143,19 @@ pub fn show(program: &'static str, what: &QuotaArgs, connection: &ConnectionArgs
 }
 
 /// Waits until all servers have a recent count.
-async fn count(
+pub(super) async fn count(
     rt: &Rt,
     observer: &Observer,
     connection: &Connection,
     map: &ClusterMap,
+    query: Option<UsageQuery>,
 ) -> Result<GroupUsageReply, CommandError> {
     let (deadline, mut has_told) = (rt.now() + Duration::from_secs(connection.timeout), false);
     loop {
-        let usage = observer.group_usage(map, REQUEST_TIMEOUT).await.map_err(|error| {
-            CommandError::new(
-                error.errno(),
-                format!("cannot read the usage: {}", client_error(&error)),
-            )
-        })?;
+        let usage = observer
+            .group_usage(map, query, REQUEST_TIMEOUT)
+            .await
+            .map_err(|error| explain(error).context("cannot read the usage"))?;
         if !usage.is_counting || rt.now() >= deadline {
             return Ok(usage);
         }

@@ -9,7 +9,8 @@ use bb_proto::{Code, Kind, NodeId};
 use bb_runtime::Rt;
 use serde_json::json;
 
-use super::{POLL_TIMEOUT, confirm, node_name, report_unreachable};
+use super::{POLL_TIMEOUT, node_name, report_unreachable};
+use crate::confirm;
 use crate::connection::Connection;
 use crate::error::CommandError;
 use crate::output::counted;

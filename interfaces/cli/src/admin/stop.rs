@@ -14,7 +14,8 @@ use futures_util::future::join_all;
 use serde_json::json;
 
 use super::domain::propose;
-use super::{POLL_TIMEOUT, confirm, first_view, health, print_result};
+use super::{POLL_TIMEOUT, first_view, health, print_result};
+use crate::confirm;
 use crate::connection::Connection;
 use crate::error::CommandError;
 use crate::output::{bytes, counted};

@@ -65,8 +65,9 @@ async fn apply(
 ) -> Result<(bool, usize), CommandError> {
     let annex = health::try_annex(observer, view).await;
     let annex = annex.ok_or_else(|| CommandError::new(libc::ETIMEDOUT, "no server replied"))?;
+    let count = annex.all_trees().filter(|tree| tree.scratch().is_none()).count();
     if action == Action::Status {
-        return Ok((!annex.forbids_trees, annex.trees.len()));
+        return Ok((!annex.forbids_trees, count));
     }
     let command = Command::tree(TreeChange::Forbid(action == Action::Forbid));
     let result = observer.propose_command(&view.map, &command, PROPOSE_TIMEOUT).await;
@@ -74,5 +75,5 @@ async fn apply(
     if !rejection.is_empty() {
         return Err(CommandError::new(libc::EINVAL, rejection));
     }
-    Ok((action == Action::Allow, annex.trees.len()))
+    Ok((action == Action::Allow, count))
 }

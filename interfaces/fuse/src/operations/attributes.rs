@@ -156,7 +156,8 @@ impl Call {
     }
 
     pub async fn statfs(self) -> Result<Space, Errno> {
-        self.worker.own_client_for(&self.caller).writable_space().await.map_err(errno)
+        let client = self.worker.own_client_for(&self.caller);
+        client.writable_space(self.target.place()).await.map_err(errno)
     }
 
     pub async fn get_xattr(self, id: u64, name: Vec<u8>) -> Result<Vec<u8>, Errno> {

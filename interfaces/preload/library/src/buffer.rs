@@ -362,8 +362,8 @@ impl FileSystem for Buffer {
         stat_of(self.mount, &connection(self.mount)?.client, &entry.attributes)
     }
 
-    fn statvfs(&self, _: &Target) -> Result<libc::statvfs> {
-        Ok(as_statvfs(&self.client()?.statvfs(b"/").map_err(errno)?))
+    fn statvfs(&self, target: &Target) -> Result<libc::statvfs> {
+        Ok(as_statvfs(&self.examine(target, Client::statvfs_at)?))
     }
 
     fn access(&self, target: &Target, mode: u32) -> Result<()> {

@@ -180,7 +180,7 @@ impl LostService {
         record: &FileRecord,
     ) -> Option<UnsyncedFile> {
         let path = record.path.as_ref()?;
-        if record.rare().hidden || record.rare().dropping {
+        if record.rare().hidden || record.rare().dropping || record.key.is_scratch() {
             return None;
         }
         let first = state.regions.get(RegionId { fid, region: RegionIndex(0) });

@@ -122,6 +122,7 @@ impl Records {
             slices: Vec::new(),
             kept_ctime_ns: None,
             may_be_deleted: false,
+            is_young_successor: false,
         };
         self.restrict(fid, record, state)
     }

@@ -14,6 +14,7 @@ use bb_proto::{BODY_BYTES_MAX, Code, Failure, Kind, NodeId, ServiceClass};
 use bb_runtime::boxed;
 use bb_transport::{Address, Incoming, Outgoing, Response};
 use futures_util::future::{LocalBoxFuture, join_all};
+use prost::Message;
 
 use super::record;
 use crate::Membership;
@@ -24,8 +25,6 @@ use crate::raft::voter::Voter;
 
 /// A node that does not reply within this time is not a survivor.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(3);
-/// The tag and the length of a field in a protocol buffer.
-const FIELD_HEADER_BYTES: usize = 4;
 
 impl Membership {
     /// Handles `RestoreQuorum` and `QuorumSurvey`.
@@ -45,7 +44,7 @@ impl Membership {
         };
         boxed(|| async move {
             Ok(Response::body(match request.header.kind {
-                Kind::QuorumSurvey => encode(&restore.own_survey().await),
+                Kind::QuorumSurvey => encode(&restore.fit_to_reply(restore.own_survey().await)),
                 Kind::RestoreQuorum => encode(&restore.run(bfs, &decode(&request.body)?).await?),
                 kind => return Err(Failure::unhandled(kind)),
             }))
@@ -77,11 +76,7 @@ fn add_raft_state(survey: &mut QuorumSurvey, voter: &Voter, committed: &ClusterM
         survey.map = state.map.encode_map();
         survey.annex = encode(&state.annex);
     }
-    // The events must never make the reply too large, or this node would count as lost.
-    let events = encode(&state.events);
-    if encode(&*survey).len() + events.len() + FIELD_HEADER_BYTES <= BODY_BYTES_MAX as usize {
-        survey.events = events;
-    }
+    survey.events = encode(&state.events);
 }
 
 /// Fails if a process of `node` holds its lock, and so may be running behind a broken network.
@@ -176,7 +171,21 @@ impl Restore {
             Outgoing::new(Kind::QuorumSurvey, ServiceClass::Control, SURVEY_TIMEOUT, Vec::new());
         let reply = self.env.caller.call(&Address::from(address), request).await.ok()?;
         // The address may belong to another node by now.
-        decode(&reply.body).ok().filter(|survey: &QuorumSurvey| survey.node == node)
+        let mut survey =
+            decode(&reply.body).ok().filter(|survey: &QuorumSurvey| survey.node == node)?;
+        if let Some(parcel) = survey.annex_parcel.take() {
+            survey.annex = self.env.fetch_parcel(&parcel).await.ok()?;
+        }
+        Some(survey)
+    }
+
+    /// A survey must never be too large for its reply, or this node would count as lost.
+    fn fit_to_reply(&self, mut survey: QuorumSurvey) -> QuorumSurvey {
+        survey.annex_parcel = self.env.parcel_if_large(&self.env.shared.annex(), &mut survey.annex);
+        if survey.encoded_len() > BODY_BYTES_MAX as usize {
+            survey.events.clear();
+        }
+        survey
     }
 
     async fn own_survey(&self) -> QuorumSurvey {
@@ -189,7 +198,7 @@ impl Restore {
             node: self.env.shared.node.0,
             address: self.env.shared.address.0.to_string(),
             map: map.encode_map(),
-            annex: encode(&*self.env.shared.annex()),
+            annex: encode(&**self.env.shared.annex()),
             committed_epoch: map.epoch,
             has_leader: self.env.shared.lease.is_valid(map.epoch),
             replicas,

@@ -220,7 +220,7 @@ impl View {
         } else {
             properties.has_trusted_xattrs
         };
-        if is_stored || self.tree.is_whole_namespace() {
+        if is_stored || !self.tree.is_publishable() {
             return Ok(());
         }
         Err(Failure::errno(EOPNOTSUPP, "the backing file system has no such extended attributes"))

@@ -164,7 +164,7 @@ impl TreeBfs {
         }
         match anchor::split(path).ok()? {
             Some((base, _)) => synthetic(&base).map(drop)?,
-            None => self.0.find(|tree| tree.contains(path) && tree.path != path).map(drop)?,
+            None => self.0.tree_above(path).filter(|tree| tree.path != path).map(drop)?,
         }
         let (trees, caller, path) = (self.0.clone(), caller.clone(), path.to_vec());
         Some(Box::pin(async move {

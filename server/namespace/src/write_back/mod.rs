@@ -21,6 +21,7 @@
 //! | `survey` | where backing files are on the BFS, and which users reach them there |
 //! | `scans` | finding entries in all partitions |
 //! | `roots` | checking that a root is still at its path |
+//! | `scratch_space` | the owner of a scratch directory's size |
 //! | `host` | serving one shard's records |
 //! | `publish` | bringing the names to the BFS, and ending a tree |
 
@@ -37,6 +38,7 @@ mod publish;
 mod roots;
 pub(crate) mod routing;
 mod scans;
+mod scratch_space;
 mod staging;
 mod subtrees;
 mod survey;
@@ -49,7 +51,7 @@ use std::ops::Deref;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use bb_cluster::{Annex, Tree};
+use bb_cluster::{IndexedAnnex, Tree};
 use bb_proto::meta::BfsHandle;
 use bb_proto::write_back::synthetic;
 use bb_proto::{Code, Failure};
@@ -71,6 +73,7 @@ pub struct WriteBack {
     split_entries: u32,
     loan_pause: Duration,
     attempts: Cell<u64>,
+    series: transaction::Series,
     /// True once the BFS has refused `RENAME_NOREPLACE`.
     lacks_rename_flags: Cell<bool>,
     /// The partitions of split directories, by tree and directory. They never change.
@@ -107,6 +110,7 @@ impl WriteBack {
             split_entries: config.split_entries,
             loan_pause: config.loan_pause,
             attempts: Cell::new(0),
+            series: transaction::Series::default(),
             lacks_rename_flags: Cell::new(false),
             stripes: Hints::default(),
             recalled: Hints::default(),
@@ -122,20 +126,31 @@ impl WriteBack {
         })
     }
 
-    fn find(&self, is_wanted: impl Fn(&Tree) -> bool) -> Option<TreeRef> {
+    /// The tree whose id `search` returns, if it is a write-back tree.
+    fn find(&self, search: impl FnOnce(&IndexedAnnex) -> Option<u64>) -> Option<TreeRef> {
         let annex = self.ctx.shared.annex();
-        let index = annex.trees.iter().position(|it| it.write_back.is_some() && is_wanted(it))?;
-        Some(TreeRef { annex, index })
+        let index = annex.position_of(search(&annex)?)?;
+        annex.trees[index].write_back.is_some().then_some(TreeRef { annex, index })
+    }
+
+    /// The write-back tree that contains the canonical `path`.
+    fn tree_above(&self, path: &[u8]) -> Option<TreeRef> {
+        self.find(|annex| first_write_back(annex.trees_above(path)))
+    }
+
+    /// The write-back tree whose root has the canonical `path`.
+    fn tree_at(&self, path: &[u8]) -> Option<TreeRef> {
+        self.find(|annex| first_write_back(annex.trees_at(path)))
     }
 
     /// False if no operation concerns a write-back tree.
     pub(crate) fn is_in_use(&self) -> bool {
-        self.find(|_| true).is_some()
+        self.ctx.shared.annex().has_write_back_trees()
     }
 
     /// The write-back tree with this id.
     pub fn tree(&self, id: u64) -> Option<TreeRef> {
-        self.find(|tree| tree.id == id)
+        self.find(|_| Some(id))
     }
 
     /// The tree and the inode of a handle. `None` for a file of the backing file system.
@@ -145,7 +160,9 @@ impl WriteBack {
     pub(crate) fn inode_of(&self, handle: &BfsHandle) -> Result<Option<(TreeRef, u64)>, Failure> {
         let Some((id, inode)) = synthetic(handle) else {
             let fid = fid_of(handle);
-            return Ok(self.find(|tree| tree.root() == fid).map(|tree| (tree, ROOT)));
+            return Ok(self
+                .find(|annex| Some(annex.tree_with_root(fid)?.id))
+                .map(|tree| (tree, ROOT)));
         };
         match self.tree(id) {
             Some(tree) => Ok(Some((tree, inode))),
@@ -158,7 +175,7 @@ impl WriteBack {
 /// A write-back tree, as of one annex.
 #[derive(Clone)]
 pub struct TreeRef {
-    annex: Rc<Annex>,
+    annex: Rc<IndexedAnnex>,
     index: usize,
 }
 
@@ -181,10 +198,19 @@ impl TreeRef {
         self.path == b"/"
     }
 
+    /// False if the backing file system never gets the tree's names.
+    pub(crate) fn is_publishable(&self) -> bool {
+        !self.is_whole_namespace() && self.scratch().is_none()
+    }
+
     /// Makes a change or an open wait while the tree starts or ends.
     pub(crate) fn check_active(&self) -> Result<(), Failure> {
         if self.is_active() { Ok(()) } else { Err(busy("the tree is starting or ending")) }
     }
+}
+
+fn first_write_back<'a>(mut trees: impl Iterator<Item = &'a Tree>) -> Option<u64> {
+    trees.find(|tree| tree.write_back.is_some()).map(|tree| tree.id)
 }
 
 fn busy(why: &str) -> Failure {

@@ -95,7 +95,9 @@ impl View {
         }
         slot.rules().check(caller, WRITE | SEARCH)?;
         let Rules { mode, uid, gid } = slot.rules().for_new(caller, new.mode);
-        let (kind, own) = (mode & libc::S_IFMT, self.holder.unwrap_or(0));
+        let kind = mode & libc::S_IFMT;
+        // An eviction needs to know of each open, so no client may have an exclusive lease.
+        let own = self.holder.filter(|_| !self.tree.evicts()).unwrap_or(0);
         if matches!(kind, libc::S_IFCHR | libc::S_IFBLK) && caller.uid != 0 {
             return Err(errno(libc::EPERM));
         }
@@ -169,6 +171,14 @@ impl View {
         }
         slot.set(&mut plan, caller, 0, 0);
         self.unlink(&mut plan, &slot, 0).await?;
+        Ok(plan)
+    }
+
+    /// Plans the server's own removal of the file in `slot`.
+    pub async fn plan_eviction(&self, slot: &Slot) -> Result<Plan, Failure> {
+        let mut plan = Plan::default();
+        slot.set(&mut plan, &Credentials::default(), 0, 0);
+        self.unlink(&mut plan, slot, 0).await?;
         Ok(plan)
     }
 

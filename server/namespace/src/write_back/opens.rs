@@ -186,6 +186,8 @@ impl InTree<'_> {
         if node.inode.kind() == libc::S_IFREG
             && node.is_cacheable
             && view.tree.is_active()
+            // Such an open would count as a use, although the program may want only the attributes.
+            && !view.tree.evicts()
             && Rules::from(&node.inode).check_open(&self.request.credentials, op.flags).is_ok()
         {
             let path_rule = self.path_rule(node.number).await;

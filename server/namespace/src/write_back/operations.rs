@@ -62,11 +62,14 @@ impl WriteBack {
         let request = operation.request;
         let op = request.op.as_ref().ok_or_else(unsupported_operation)?;
         let in_tree = InTree { access: operation.access, request, operation, place, to, earlier };
-        if op.is_read_only() {
-            Box::pin(in_tree.read(op)).await
+        let mut reply = if op.is_read_only() {
+            Box::pin(in_tree.read(op)).await?
         } else {
-            Box::pin(in_tree.change(op)).await
-        }
+            Box::pin(in_tree.change(op)).await?
+        };
+        let tree = &in_tree.place.view.tree;
+        reply.scratch_tree = tree.scratch().map_or(0, |_| tree.id);
+        Ok(reply)
     }
 
     /// Gives the entries of roots their attributes in the tree, which differ from those on the BFS.
@@ -124,6 +127,10 @@ impl InTree<'_> {
                     view.node(self.place.inode).await.ok().map(|node| node.attributes);
                 reply.path_rule = self.path_rule(self.place.inode).await;
             }
+            return Ok(reply);
+        }
+        if let Op::Statvfs(_) = op {
+            reply.space = Some(Box::pin(view.space()).await?);
             return Ok(reply);
         }
         let node = self.place.node(caller).await?;
@@ -218,6 +225,9 @@ impl InTree<'_> {
         let mut state = PublishState::default();
         if op.id == 0 {
             state.ended = true;
+            if view.tree.scratch().is_some() {
+                return Ok(TreeDetail { publishing: Some(state), ..TreeDetail::default() });
+            }
             state.names = view.count_unpublished(node.number).await?;
             if view.tree.details().moved_at != 0 {
                 state.has_unsynced_files = view.has_unsynced_files(node.number).await?;
@@ -225,6 +235,9 @@ impl InTree<'_> {
             return Ok(TreeDetail { publishing: Some(state), ..TreeDetail::default() });
         }
         check_sync(&view.trees.ctx.shared)?;
+        if view.tree.scratch().is_some() {
+            return Err(bb_proto::scratch::sync_refusal());
+        }
         // As for the sync of a file, any access permits it.
         let rules = Rules::from(&node.inode);
         rules.check_owner(caller).or_else(|_| rules.check(caller, READ))?;
@@ -356,7 +369,9 @@ impl InTree<'_> {
         let mut reply = self.reply_about(&committed).await?;
         let detail = reply.tree.get_or_insert_default();
         // An earlier attempt may have had another holder.
-        detail.is_created = !committed.is_earlier;
+        // For a directory, this grants the exclusive lease.
+        let is_leased = mode & libc::S_IFMT != libc::S_IFDIR || !place.view.tree.evicts();
+        detail.is_created = !committed.is_earlier && is_leased;
         if mode & libc::S_IFMT == libc::S_IFDIR {
             self.add_spares(detail, place.view.home(committed.result), 2);
         }

@@ -10,7 +10,7 @@ use bb_partition::names::records::ROOT;
 use bb_proto::meta::{BfsHandle, Credentials};
 use bb_proto::tree::TreeState;
 use bb_proto::write_back::NAME_BYTES_MAX;
-use bb_proto::{Code, Failure};
+use bb_proto::{Code, Failure, Fid};
 
 use super::messages::Node;
 use super::permissions::{Rules, SEARCH};
@@ -139,9 +139,10 @@ impl WriteBack {
         if rest.iter().any(|name| name == b"..") {
             return Err(errno(libc::EINVAL));
         }
+        let canonical = rest.iter().rev().fold(b"/".to_vec(), |path, name| child(&path, name));
         let at = Position::Outside(b"/".to_vec(), None);
         let mut walk = Walk { trees: self, walker, at, rest, links: 0, has_entered: false };
-        if let Some(tree) = self.find(|tree| walk.leads_through(tree)) {
+        if let Some(tree) = self.tree_above(&canonical) {
             // Otherwise the walk finds out what is there now.
             if self.reaches_root(&tree, walker.caller).await? {
                 walk.rest.truncate(walk.rest.len() - (tree.fids.len() - 1));
@@ -161,25 +162,31 @@ impl WriteBack {
         name: &[u8],
         walker: Walker<'_>,
     ) -> Result<Target, Failure> {
-        let is_named = |tree: &bb_cluster::Tree| {
-            tree.chain().nth(tree.fids.len().wrapping_sub(2)).is_some_and(|(path, fid)| {
-                fid == fid_of(base) && !name.is_empty() && child(path, name) == tree.path
-            })
-        };
         let (tree, inode, name) = match self.inode_of(base)? {
             Some((tree, inode)) => (tree, inode, name),
-            None => match self.find(is_named).filter(|_| walker.follows.is_some()) {
-                Some(tree) if self.reaches_root(&tree, walker.caller).await? => {
-                    (tree, ROOT, &b""[..])
+            None => {
+                match self.tree_named(fid_of(base), name).filter(|_| walker.follows.is_some()) {
+                    Some(tree) if self.reaches_root(&tree, walker.caller).await? => {
+                        (tree, ROOT, &b""[..])
+                    }
+                    _ => return Ok(Target::Bfs(None)),
                 }
-                _ => return Ok(Target::Bfs(None)),
-            },
+            }
         };
         if name.is_empty() && inode == ROOT && tree.state() == TreeState::Starting {
             return Ok(Target::Bfs(None));
         }
         let view = View { holder: walker.holder, ..self.enter(tree)? };
         Ok(Target::Tree(Place { view, inode, name: name.to_vec(), is_anchored: true }))
+    }
+
+    /// The tree whose registered path ends with `name` in the directory `parent`.
+    fn tree_named(&self, parent: Fid, name: &[u8]) -> Option<TreeRef> {
+        let annex = self.ctx.shared.annex();
+        let below = annex.trees_through(parent).next().filter(|_| !name.is_empty())?;
+        let (path, _) = below.chain().find(|(_, fid)| *fid == parent)?;
+        let is_in_parent = |tree: &TreeRef| tree.fids.iter().rev().nth(1) == Some(&parent.into());
+        self.tree_at(&child(path, name)).filter(is_in_parent)
     }
 
     fn enter(self: &Rc<Self>, tree: TreeRef) -> Result<View, Failure> {
@@ -207,11 +214,6 @@ impl WriteBack {
 }
 
 impl Walk<'_> {
-    fn leads_through(&self, tree: &bb_cluster::Tree) -> bool {
-        let names = tree.path.split(|byte| *byte == b'/').filter(|name| !name.is_empty());
-        self.rest.iter().rev().take(tree.fids.len() - 1).eq(names)
-    }
-
     async fn run(mut self) -> Result<Target, Failure> {
         loop {
             let target = match &self.at {
@@ -253,7 +255,7 @@ impl Walk<'_> {
     ) -> Result<Option<Target>, Failure> {
         let caller = self.walker.caller;
         if path == b"/"
-            && let Some(tree) = self.trees.find(|tree| tree.path == path)
+            && let Some(tree) = self.trees.tree_at(&path)
         {
             return self.step_in(tree, path);
         }
@@ -268,7 +270,7 @@ impl Walk<'_> {
             name => child(&path, name),
         };
         let bfs = &*self.trees.ctx.bfs;
-        if self.ends_here() && self.trees.find(|tree| tree.path == next).is_none() {
+        if self.ends_here() && self.trees.tree_at(&next).is_none() {
             return Ok(self.on_bfs(next));
         }
         let found = match confirmed(bfs, bfs.lookup(caller, &next, true).await).await {

@@ -4,7 +4,8 @@
 //! 2. The *decider* checks and applies its own steps, and logs the decision and the result.
 //! 3. The decider tells the others. One that has waited for long asks it instead.
 
-use std::collections::BTreeMap;
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ use futures_util::future::join_all;
 use super::messages::{Call, Opened, Opening, Transact};
 use super::routing::Place;
 use super::view::View;
-use super::{WriteBack, busy};
+use super::{WriteBack, busy, first_write_back};
 use crate::access::FileAccess;
 
 /// How long an operation may lose against others before its client is told to retry.
@@ -79,6 +80,15 @@ impl Committed {
     }
 }
 
+/// Numbers a shard's frequent changes like a client's. Each would otherwise leave a session of its own
+/// in its partitions, for a minute.
+#[derive(Default)]
+pub(super) struct Series {
+    session: OnceCell<u64>,
+    last: Cell<u64>,
+    in_flight: RefCell<BTreeSet<u64>>,
+}
+
 /// The result of planning an attempt.
 pub enum Planned {
     Steps(Plan),
@@ -132,7 +142,7 @@ impl Operation<'_> {
         place: Option<&Place>,
         is_by_path: bool,
     ) -> Result<Option<(View, u64)>, Failure> {
-        if is_by_path && let Some(any) = trees.find(|_| true) {
+        if is_by_path && let Some(any) = trees.find(|annex| first_write_back(annex.all_trees())) {
             let view = View { holder: Some(0), ..trees.view(any) };
             if let earlier @ Some(_) = self.resolve(&view, self.partition(&view)?).await? {
                 return Ok(earlier);
@@ -211,6 +221,21 @@ impl View {
         let Some(decider) = plan.first else { return Ok(true) };
         let attempt = self.attempt(self.trees.ctx.rt.random_u64(), 0);
         Ok(self.commit(attempt, 0, decider, plan).await?.is_some())
+    }
+
+    /// Like [`Self::commit_own`], for a change that is frequent. The future must run to its end.
+    pub(super) async fn commit_in_series(&self, plan: Plan) -> Result<bool, Failure> {
+        let Some(decider) = plan.first else { return Ok(true) };
+        let series = &self.trees.series;
+        let session = *series.session.get_or_init(|| self.trees.ctx.rt.random_u64());
+        series.last.update(|last| last + 1);
+        let sequence = series.last.get();
+        series.in_flight.borrow_mut().insert(sequence);
+        let acknowledged = series.in_flight.borrow().first().map_or(0, |oldest| oldest - 1);
+        let result =
+            self.commit(self.attempt(session, sequence), acknowledged, decider, plan).await;
+        series.in_flight.borrow_mut().remove(&sequence);
+        Ok(result?.is_some())
     }
 
     /// Returns `None` if the attempt has no effect. After an error, it may still commit.

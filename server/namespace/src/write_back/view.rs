@@ -9,6 +9,7 @@ use bb_mutants::Mutant;
 use bb_partition::names::records::{Entry, NamedEntry, ROOT};
 use bb_proto::lease::{ABSENCE_MAX, exclusive_key};
 use bb_proto::meta::{Attributes, BfsHandle, DirEntry};
+use bb_proto::scratch::scratch_handle;
 use bb_proto::write_back::{stripe_of, synthetic_handle};
 use bb_proto::{Code, Failure, Fid, Kind, PartitionId, RegionIndex};
 use futures_util::future::try_join_all;
@@ -66,7 +67,13 @@ pub fn lost() -> Failure {
 impl View {
     pub fn handle(&self, inode: u64) -> BfsHandle {
         let root = &self.tree.details().root;
-        if inode == ROOT { root.clone() } else { synthetic_handle(&root.bfs, self.tree.id, inode) }
+        if inode == ROOT {
+            root.clone()
+        } else if self.tree.scratch().is_some() {
+            scratch_handle(&root.bfs, self.tree.id, inode)
+        } else {
+            synthetic_handle(&root.bfs, self.tree.id, inode)
+        }
     }
 
     pub fn fid(&self, inode: u64) -> Fid {

@@ -44,8 +44,8 @@ impl WriteThrough {
         for file in displaced(intent) {
             for tree in annex.trees_through(fid_of(file)) {
                 if tree.write_back.is_some() || !Box::pin(self.do_all_know_moves()).await? {
-                    let tree = tree.name_for(intent.request.credentials.uid);
-                    let why = format!("turn off {tree} first, with `bbctl tree off`");
+                    let name = tree.name_for(intent.request.credentials.uid);
+                    let why = format!("turn off {name} first, with {}", tree.off_command());
                     return Err(Failure::errno(libc::EBUSY, why));
                 }
                 ids.push(tree.id);

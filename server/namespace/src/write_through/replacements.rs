@@ -44,6 +44,8 @@ pub(super) struct Victim {
     successor_size: u64,
     /// Whether the buffer has a record of it with data.
     is_buffered: bool,
+    /// See [`FileState::is_young_successor`].
+    is_young_successor: bool,
 }
 
 #[derive(Default)]
@@ -83,6 +85,7 @@ impl Replacements {
             backing_size: removed.attributes.size,
             successor_size: successor.map_or(0, |file| file.attributes.size),
             is_buffered: false,
+            is_young_successor: false,
         };
         victims.insert(op_id, victim);
     }
@@ -91,6 +94,7 @@ impl Replacements {
     pub fn note_state(&self, op_id: OperationId, state: &FileState) {
         if let Some(victim) = self.victims.borrow_mut().get_mut(&op_id) {
             victim.is_buffered = state.known && (state.size > 0 || state.open);
+            victim.is_young_successor = state.is_young_successor;
         }
     }
 
@@ -131,7 +135,7 @@ impl WriteThrough {
         let removal = victim.zip(removal_of(intent).map(|(_, path)| path));
         if let Some((victim, path)) = removal {
             if victim.backing_size > 0 {
-                self.note_rotation(victim.owner.uid, path).await;
+                self.note_rotation(victim.owner.uid, path, victim.is_young_successor).await;
             }
             if victim.is_buffered && matches!(intent.request.op, Some(NamespaceOp::Unlink(_))) {
                 self.replacements.vacate(path, victim, self.ctx.rt.now());

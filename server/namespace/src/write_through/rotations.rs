@@ -3,17 +3,18 @@
 //! leaves those files to `sync-age`.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
 use bb_bfs::anchor::split;
 use bb_files::successors::OwnedPath;
 use bb_proto::Kind;
-use bb_proto::meta::{BfsHandle, Rotation};
+use bb_proto::meta::{BfsHandle, Credentials, Rotation};
 use bb_runtime::Instant;
 
 use super::WriteThrough;
+use crate::access::split_last;
 
 /// The time between two announcements of a shard. Each reaches all nodes, so it grows with their
 /// number.
@@ -23,6 +24,10 @@ const INTERVAL_PER_NODE: Duration = Duration::from_millis(10);
 const KEYS_MAX: usize = 4_096;
 /// How long the path of a directory is reused. An `rm -r` then looks it up once.
 const PATH_TTL: Duration = Duration::from_secs(1);
+/// A directory with more names is *crowded*. Checkpoints with unrelated names are fewer.
+const UNCROWDED_NAMES_MAX: usize = 8;
+/// An announcement lists at most this many directories. Further ones count as crowded.
+const LISTINGS_MAX: usize = 16;
 
 struct KnownDirectory {
     handle: BfsHandle,
@@ -35,6 +40,10 @@ struct Keys {
     directories: BTreeSet<u64>,
     names: BTreeSet<u64>,
     future: BTreeSet<u64>,
+    /// The keys of the directories of young successors.
+    chained: BTreeSet<u64>,
+    /// The path of each of those directories, by its own key.
+    chain_directories: BTreeMap<u64, Vec<u8>>,
 }
 
 #[derive(Default)]
@@ -72,7 +81,12 @@ impl WriteThrough {
     }
 
     /// Notes that the BFS has lost the contents of the file at `path`, which belonged to `uid`.
-    pub(super) async fn note_rotation(self: &Rc<Self>, uid: u32, path: &[u8]) {
+    pub(super) async fn note_rotation(
+        self: &Rc<Self>,
+        uid: u32,
+        path: &[u8],
+        is_young_successor: bool,
+    ) {
         if self.ctx.shared.annex().sync_age_seconds() < 0 {
             return;
         }
@@ -80,7 +94,12 @@ impl WriteThrough {
         let Some(path) = self.absolute_name(path).await else { return };
         let file = OwnedPath { uid, path: &path };
         let mut keys = self.rotations.keys.borrow_mut();
-        add(&mut keys.directories, file.directory_keys());
+        if !is_young_successor {
+            add(&mut keys.directories, file.directory_keys());
+        } else if keys.chained.len() < KEYS_MAX {
+            keys.chained.extend(file.directory_keys());
+            keys.chain_directories.insert(file.own_directory_key(), split_last(&path).0.to_vec());
+        }
         add(&mut keys.names, file.name_keys());
         add(&mut keys.future, [file.future_key()]);
         if !self.rotations.is_announcing.replace(true) {
@@ -89,16 +108,39 @@ impl WriteThrough {
         }
     }
 
+    /// The keys of the crowded directories. One that cannot be listed may hold checkpoints.
+    async fn crowded_among(&self, directories: BTreeMap<u64, Vec<u8>>) -> Vec<u64> {
+        let mut crowded = Vec::new();
+        for (index, (key, path)) in directories.into_iter().enumerate() {
+            let path = if path.is_empty() { b"/".to_vec() } else { path };
+            let list = || {
+                self.ctx.bfs.readdir(&Credentials::default(), &path, b"", UNCROWDED_NAMES_MAX + 1)
+            };
+            if index >= LISTINGS_MAX
+                || list().await.is_ok_and(|page| page.entries.len() > UNCROWDED_NAMES_MAX)
+            {
+                crowded.push(key);
+            }
+        }
+        crowded
+    }
+
     async fn announce_rotations(&self) {
         loop {
             let nodes = u32::try_from(self.ctx.shared.map().nodes.len()).unwrap_or(u32::MAX);
             self.ctx.rt.sleep(INTERVAL_MIN.max(INTERVAL_PER_NODE * nodes)).await;
-            let Keys { directories, names, future } = self.rotations.keys.take();
-            if directories.is_empty() {
+            let Keys { directories, names, future, chained, chain_directories } =
+                self.rotations.keys.take();
+            if future.is_empty() {
                 return self.rotations.is_announcing.set(false);
             }
             let present = directories.into_iter().chain(names).collect();
-            let rotation = Rotation { present, future: future.into_iter().collect() };
+            let rotation = Rotation {
+                present,
+                future: future.into_iter().collect(),
+                chained: chained.into_iter().collect(),
+                crowded: self.crowded_among(chain_directories).await,
+            };
             // A node that does not reply must not delay the next announcement to the others.
             let announced = self.ctx.broadcast(Kind::Rotation, &rotation);
             if !matches!(self.ctx.rt.timeout(crate::RETRY_INTERVAL, announced).await, Ok(Ok(()))) {

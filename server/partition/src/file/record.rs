@@ -35,6 +35,11 @@ pub struct HandleKey {
 }
 
 impl HandleKey {
+    /// True for a file of a scratch directory, which is never synced.
+    pub fn is_scratch(&self) -> bool {
+        bb_proto::scratch::scratch_fid(self.handle_type, &self.handle, self.birth_ns).is_some()
+    }
+
     /// The id of the file's write-back tree, if it is in one.
     pub fn tree(&self) -> Option<u64> {
         bb_proto::write_back::synthetic_key(self.handle_type, &self.handle).map(|(tree, _)| tree)

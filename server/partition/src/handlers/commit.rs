@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use bb_cluster::DeviceState;
+use bb_cluster::{DeviceState, USER_SHARE_DIVISOR};
 use bb_context::authorize::{check_capability, class_of};
 use bb_erasure::crc32c;
 use bb_mutants::Mutant;
@@ -113,6 +113,13 @@ impl PartitionHost {
             if self.needs_set_id_check(partition, &commit) {
                 Box::pin(self.file_state_for(&commit, commit.epoch, class)).await?;
             }
+            let scratch = fid.scratch_tree().filter(|_| is_write && self.is_scratch(fid));
+            let _admitted = match scratch {
+                Some(tree) => {
+                    Some(Box::pin(self.admit_to_scratch(partition, tree, &commit)).await?)
+                }
+                None => None,
+            };
             if let Some(response) =
                 self.log_commit(partition, tenure, &commit, &inline, catch_up, class).await?
             {
@@ -172,6 +179,10 @@ impl PartitionHost {
         }
     }
 
+    fn is_scratch(&self, fid: Fid) -> bool {
+        fid.scratch_tree().is_some() && self.env.shared.annex().scratch_of(fid).is_some()
+    }
+
     fn to_failure(&self, rejection: CommitRejection) -> Failure {
         match rejection {
             CommitRejection::BehindHorizon => {
@@ -209,8 +220,11 @@ impl PartitionHost {
         let usage = MemoryUsage { memory_bytes: fragments + group + inline_bytes, inline_bytes };
         let reservation = self.meter.reserve(usage);
         let claimed = self.meter.claimed();
+        // No sync ever releases the inline data of a scratch file.
+        let divisor = if self.is_scratch(commit.capability.fid) { USER_SHARE_DIVISOR } else { 1 };
         let enough = claimed.memory_bytes <= self.config.metadata_bytes_max
-            && (inline_bytes == 0 || claimed.inline_bytes <= self.config.inline_bytes_max());
+            && (inline_bytes == 0
+                || claimed.inline_bytes <= self.config.inline_bytes_max() / divisor);
         // Always admit packing, because it reduces memory use.
         if !enough && commit.packed.is_empty() && !Mutant::IgnoreBudget.is_active() {
             return Err(Failure::new(Code::NoSpace, "the server's metadata memory is exhausted"));

@@ -155,6 +155,7 @@ impl NameTable {
             }
             pieces.count(2 + 2 * entries.len()).await;
         }
+        table.tree_bytes = table.trees.values().map(|tree| tree.bytes()).sum();
         Ok(table)
     }
 

@@ -73,6 +73,8 @@ pub struct NameTable {
     pub(super) decisions: BTreeMap<Attempt, Vec<u32>>,
     pub(super) sessions: BTreeMap<u64, Session>,
     pub(super) session_bytes: u64,
+    /// The memory of all trees. Each mutation needs it, and there can be thousands of them.
+    pub(super) tree_bytes: u64,
 }
 
 impl NameTable {
@@ -199,7 +201,9 @@ impl NameTable {
 
     fn edit_tree(&mut self, id: u64, edit: impl FnOnce(&mut TreeTable)) {
         let tree = self.trees.entry(id).or_default();
+        self.tree_bytes -= tree.bytes();
         edit(tree);
+        self.tree_bytes += tree.bytes();
         if tree.is_empty() {
             self.trees.remove(&id);
         }
@@ -248,6 +252,6 @@ impl PartitionTable for NameTable {
 
     fn memory_bytes(&self) -> u64 {
         let transactions = (self.prepared.len() + self.decisions.len()) as u64 * SESSION_BYTES;
-        self.trees.values().map(TreeTable::bytes).sum::<u64>() + self.session_bytes + transactions
+        self.tree_bytes + self.session_bytes + transactions
     }
 }

@@ -38,6 +38,18 @@ pub struct RegionTable {
     queues: Queues,
     /// The files whose access time needs a refresh. Like the queues, they are not replicated.
     accessed: BTreeSet<Fid>,
+    /// The bytes of the regions by the scratch directories that their file ids name.
+    scratch: BTreeMap<u64, u64>,
+}
+
+/// Accounts for a change of a region's bytes, if its file's id names a scratch directory.
+fn count_scratch(scratch: &mut BTreeMap<u64, u64>, fid: Fid, before: u64, after: u64) {
+    let Some(tree) = fid.scratch_tree().filter(|_| before != after) else { return };
+    let bytes = scratch.entry(tree).or_default();
+    *bytes = *bytes + after - before;
+    if *bytes == 0 {
+        scratch.remove(&tree);
+    }
 }
 
 impl RegionTable {
@@ -92,6 +104,17 @@ impl RegionTable {
     /// Bytes by state, over all regions.
     pub const fn totals(&self) -> FragmentCounts {
         self.totals
+    }
+
+    /// The bytes of one scratch directory.
+    pub fn bytes_in_scratch(&self, tree: u64) -> u64 {
+        self.scratch.get(&tree).copied().unwrap_or(0)
+    }
+
+    /// The bytes of all scratch directories, also of those that have just ended.
+    pub fn scratch_bytes(&self, annex: &bb_cluster::Annex) -> u64 {
+        // A tree's id is the epoch of its start.
+        self.scratch.range(..=annex.epoch).map(|(_, bytes)| bytes).sum()
     }
 
     /// The size of the unknown ranges of all regions, in bytes.
@@ -157,6 +180,7 @@ impl RegionTable {
             self.truncating.remove(&id);
         }
         self.totals.replace(&before, &region.fragments.counts());
+        count_scratch(&mut self.scratch, id.fid, before.bytes(), region.fragments.counts().bytes());
         self.queues.update(id, &standing, &region.standing());
         Some(result)
     }
@@ -228,6 +252,7 @@ impl RegionTable {
                 pieces.count(1).await;
             }
             region.note_written(newest);
+            count_scratch(&mut self.scratch, id.fid, 0, region.fragments.counts().bytes());
             self.queues.update(*id, &Standing::default(), &region.standing());
         }
     }

@@ -117,7 +117,13 @@ impl Aging {
             let mut cursor = Cursor::default();
             while let Some(batch) = cursor.next(&partition) {
                 count += batch.len() as u64;
+                let annex = self.ctx.shared.annex();
                 for (id, holding) in batch.into_iter().filter(|(_, holding)| holding.dirty > 0) {
+                    if annex.scratch_of(id.fid).is_some() {
+                        // The engine would otherwise find thousands of them at once.
+                        partition.set_exempt(id, Work::Sync, true);
+                        continue;
+                    }
                     let since =
                         self.regions.borrow().get(&id).map_or(holding.written, |known| known.since);
                     let is_queued = partition

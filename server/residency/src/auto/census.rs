@@ -1,6 +1,6 @@
-//! Counts the bytes of a shard's regions by the Unix group of their files.
+//! Counts the bytes of a shard's regions by the owners, groups and directories of their files.
 //!
-//! Only the backing file system knows a file's group, so the count looks it up and caches it. A
+//! Only the backing file system knows those, so the count looks them up and caches them. A
 //! count runs only on request, and the data path does nothing for it.
 
 use std::cell::{Cell, RefCell};
@@ -14,6 +14,7 @@ use bb_partition::region::mutation::RegionId;
 use bb_partition::region::queues::Holding;
 use bb_proto::meta::{FileStat, FileState};
 use bb_proto::quota::{GroupUsage, GroupUsageReply};
+use bb_proto::usage::{DEPTH_MAX, UsageBy, UsageBytes, UsageQuery, UsageRow, merge_rows};
 use bb_proto::{Fid, Kind, PartitionId, Tick};
 use bb_runtime::Instant;
 use bb_runtime::limiter::Rate;
@@ -33,13 +34,34 @@ const FREE_PAUSE: Duration = Duration::from_millis(100);
 const GROUP_LIFETIME_MIN: Duration = Duration::from_secs(5);
 /// The lifetime grows with the number of files, so that repeated lookups keep to this rate.
 const LOOKUPS_PER_NODE: Rate = Rate::per_second(200);
+/// After a request for directories, the counts of this long include them.
+const DIRECTORIES_TIME: Duration = Duration::from_secs(600);
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 const LOOKUPS_IN_FLIGHT: usize = 16;
 /// The number of regions that are read without yielding.
 const BATCH_REGIONS: usize = 256;
 
+/// The facts by which a file's bytes are counted.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Subject {
+    uid: u32,
+    gid: u32,
+    /// The first components of its directory. It is empty if that is unknown.
+    directory: Rc<[u8]>,
+}
+
+/// The result of a file's lookup.
+#[derive(Clone)]
+struct Facts {
+    subject: Subject,
+    is_pinned: bool,
+    is_kept: bool,
+}
+
 struct KnownFile {
-    gid: Option<u32>,
+    facts: Option<Facts>,
+    /// The lookup has asked for the directory, which can take further calls.
+    has_directory: bool,
     looked_up: Instant,
     /// The number of the last count that met the file.
     count: u64,
@@ -49,6 +71,8 @@ struct KnownFile {
 #[derive(Default)]
 struct Counted {
     usage: GroupUsageReply,
+    subjects: BTreeMap<Subject, UsageBytes>,
+    has_directories: bool,
     partitions: Vec<PartitionId>,
     /// The tick that its ages refer to.
     tick: Tick,
@@ -83,7 +107,10 @@ pub(super) struct Census {
     ctx: FileContext,
     partitions: Rc<dyn Partitions>,
     files: RefCell<BTreeMap<Fid, KnownFile>>,
+    directories: RefCell<BTreeSet<Rc<[u8]>>>,
     last: RefCell<Counted>,
+    /// Counts look up directories until then.
+    directories_wanted_until: Cell<Instant>,
     /// The number of counts that have begun, and of those that have ended.
     begun: Cell<u64>,
     ended: Cell<u64>,
@@ -96,7 +123,9 @@ impl Census {
             ctx,
             partitions,
             files: RefCell::default(),
+            directories: RefCell::default(),
             last: RefCell::default(),
+            directories_wanted_until: Cell::default(),
             begun: Cell::default(),
             ended: Cell::default(),
             changed: Notify::new(),
@@ -105,7 +134,11 @@ impl Census {
 
     /// The group of a file, as of the last lookup.
     pub(super) fn group_of(&self, fid: Fid) -> Option<u32> {
-        self.files.borrow().get(&fid)?.gid
+        self.facts_of(fid).map(|facts| facts.subject.gid)
+    }
+
+    fn facts_of(&self, fid: Fid) -> Option<Facts> {
+        self.files.borrow().get(&fid)?.facts.clone()
     }
 
     /// The tick that the ages of the last count refer to.
@@ -122,13 +155,19 @@ impl Census {
     }
 
     /// The usage of this shard's regions. Starts a count, unless the last one is recent.
-    pub(super) async fn group_usage(self: &Rc<Self>) -> GroupUsageReply {
+    pub(super) async fn group_usage(self: &Rc<Self>, query: Option<UsageQuery>) -> GroupUsageReply {
         let rt = &self.ctx.rt;
-        let has_same_partitions = || {
+        let wants_directories = query.is_some_and(|query| query.by() == UsageBy::Directory);
+        if wants_directories {
+            self.directories_wanted_until.set(rt.now() + DIRECTORIES_TIME);
+        }
+        let is_suitable = || {
             let served = self.partitions.all().into_iter().map(|partition| partition.id());
-            served.eq(self.last.borrow().partitions.iter().copied())
+            let last = self.last.borrow();
+            served.eq(last.partitions.iter().copied())
+                && (last.has_directories || !wants_directories)
         };
-        let is_due = rt.now() >= self.last.borrow().repeat_at || !has_same_partitions();
+        let is_due = rt.now() >= self.last.borrow().repeat_at || !is_suitable();
         let ended = self.changed.notified();
         if is_due && self.begun() == self.ended() {
             self.begun.update(|count| count + 1);
@@ -139,8 +178,45 @@ impl Census {
             let _ = rt.timeout(COUNT_WAIT, ended).await;
         }
         let last = self.last.borrow();
-        let is_counting = rt.now() >= last.expires_at || !has_same_partitions();
-        GroupUsageReply { is_counting, ..last.usage.clone() }
+        let is_counting = rt.now() >= last.expires_at || !is_suitable();
+        let mut reply = GroupUsageReply { is_counting, ..last.usage.clone() };
+        if let Some(query) = query {
+            reply.rows = self.rows(&last, query);
+            reply.queried_partitions = reply.partitions;
+        }
+        reply
+    }
+
+    fn rows(&self, counted: &Counted, query: UsageQuery) -> Vec<UsageRow> {
+        let map = self.ctx.shared.map();
+        let annex = self.ctx.shared.annex();
+        let of_user = |uid: u32, bytes| UsageRow {
+            id: Some(uid),
+            bytes,
+            limit_bytes: match self.ctx.bfs.is_single_user() {
+                true => map.data_bytes(),
+                false => annex.space_limits_of(&map, uid).user,
+            },
+            reserved_bytes: annex.reserved_by_user().get(&uid).copied().unwrap_or(0),
+            ..UsageRow::default()
+        };
+        let row = |(subject, &bytes): (&Subject, &UsageBytes)| match query.by() {
+            UsageBy::User => of_user(subject.uid, bytes),
+            UsageBy::Group => UsageRow { id: Some(subject.gid), bytes, ..UsageRow::default() },
+            UsageBy::Directory => {
+                let path = start_of(&subject.directory, query.depth).to_vec();
+                UsageRow { path, bytes, ..UsageRow::default() }
+            }
+        };
+        let mut rows: Vec<UsageRow> = counted.subjects.iter().map(row).collect();
+        let bytes = UsageBytes { dirty: counted.usage.unattributed_bytes, ..UsageBytes::default() };
+        rows.push(UsageRow { bytes, ..UsageRow::default() });
+        if query.by() == UsageBy::User {
+            let own_limits = annex.space_limits.iter().flat_map(|limits| limits.users.keys());
+            let users = annex.reserved_by_user().keys().chain(own_limits);
+            rows.extend(users.map(|uid| of_user(*uid, UsageBytes::default())));
+        }
+        merge_rows(rows)
     }
 
     async fn count_groups(&self) {
@@ -149,16 +225,21 @@ impl Census {
         let (began, tick, partitions) = (rt.now(), self.ctx.shared.tick(), self.partitions.all());
         let mut groups: BTreeMap<u32, GroupUsage> = BTreeMap::new();
         let (mut unattributed_bytes, mut regions) = (0, 0);
+        let mut subjects = BTreeMap::<Subject, UsageBytes>::new();
+        let has_directories = began < self.directories_wanted_until.get();
         for partition in &partitions {
             let mut cursor = Cursor::default();
             while let Some(batch) = cursor.next(partition) {
-                self.look_up_groups(batch.iter().map(|(id, _)| id.fid).collect()).await;
+                self.look_up(batch.iter().map(|(id, _)| id.fid).collect(), has_directories).await;
                 for (id, holding) in batch {
                     regions += 1;
-                    let Some(gid) = self.group_of(id.fid) else {
+                    let Some(facts) = self.facts_of(id.fid) else {
                         unattributed_bytes += holding.dirty + holding.clean;
                         continue;
                     };
+                    let gid = facts.subject.gid;
+                    let bytes = facts.classify(&holding);
+                    subjects.entry(facts.subject).or_default().add(bytes);
                     let usage = groups.entry(gid).or_default();
                     usage.gid = gid;
                     usage.dirty_bytes += holding.dirty;
@@ -171,6 +252,7 @@ impl Census {
             }
         }
         self.files.borrow_mut().retain(|_, file| file.count == self.begun());
+        self.directories.borrow_mut().retain(|name| Rc::strong_count(name) > 1);
         let repeat_at = rt.now() + REGIONS_PER_SHARD.cost(regions).saturating_sub(FREE_PAUSE);
         self.last.replace(Counted {
             usage: GroupUsageReply {
@@ -179,6 +261,8 @@ impl Census {
                 partitions: u32::try_from(partitions.len()).unwrap_or(u32::MAX),
                 ..GroupUsageReply::default()
             },
+            subjects,
+            has_directories,
             partitions: partitions.iter().map(|partition| partition.id()).collect(),
             tick,
             repeat_at,
@@ -191,7 +275,7 @@ impl Census {
     }
 
     /// Brings the cache up to date for some files.
-    async fn look_up_groups(&self, mut fids: BTreeSet<Fid>) {
+    async fn look_up(&self, mut fids: BTreeSet<Fid>, has_directory: bool) {
         let rt = &self.ctx.rt;
         let (count, now) = (self.begun(), rt.now());
         {
@@ -201,22 +285,58 @@ impl Census {
             fids.retain(|fid| {
                 files.get_mut(fid).is_none_or(|file| {
                     file.count = count;
-                    let lifetime = if file.gid.is_some() { lifetime } else { GROUP_LIFETIME_MIN };
-                    now >= file.looked_up + lifetime
+                    let lifetime = if file.facts.is_some() { lifetime } else { GROUP_LIFETIME_MIN };
+                    now >= file.looked_up + lifetime || has_directory && !file.has_directory
                 })
             });
         }
         let look_up = async |fid| {
-            let found = rt.timeout(LOOKUP_TIMEOUT, self.group_on_bfs(fid)).await.ok().flatten();
-            let gid = found.or_else(|| self.group_of(fid));
-            self.files.borrow_mut().insert(fid, KnownFile { gid, looked_up: rt.now(), count });
+            let found = rt.timeout(LOOKUP_TIMEOUT, self.find_facts(fid, has_directory)).await;
+            let facts = found.ok().flatten().or_else(|| self.facts_of(fid));
+            let file = KnownFile { facts, has_directory, looked_up: rt.now(), count };
+            self.files.borrow_mut().insert(fid, file);
         };
         stream::iter(fids).for_each_concurrent(LOOKUPS_IN_FLIGHT, look_up).await;
     }
 
-    async fn group_on_bfs(&self, fid: Fid) -> Option<u32> {
+    async fn find_facts(&self, fid: Fid, with_directory: bool) -> Option<Facts> {
         let query = FileStat { fid: fid.into(), ..FileStat::default() };
         let file: FileState = self.ctx.call_file(Kind::FileStat, fid, &query).await.ok()?;
-        Some(self.ctx.bfs.stat(&file.binding?).await.ok()?.gid)
+        let handle = file.binding?;
+        let found = self.ctx.bfs.stat(&handle).await.ok()?;
+        let mut directory = Rc::default();
+        if with_directory && let Ok(Some(path)) = self.ctx.bfs.path_of(&handle).await {
+            let end = path.iter().rposition(|byte| *byte == b'/').unwrap_or(0).max(1);
+            directory = self.shared_name(start_of(path.get(..end)?, DEPTH_MAX));
+        }
+        Some(Facts {
+            subject: Subject { uid: found.uid, gid: found.gid, directory },
+            is_pinned: file.pinned || self.ctx.shared.annex().scratch_of(fid).is_some(),
+            is_kept: file.kept,
+        })
     }
+
+    /// The files of one directory share its name.
+    fn shared_name(&self, directory: &[u8]) -> Rc<[u8]> {
+        let mut names = self.directories.borrow_mut();
+        let name = names.get(directory).cloned().unwrap_or_else(|| directory.into());
+        names.insert(name.clone());
+        name
+    }
+}
+
+impl Facts {
+    /// A keep exempts only clean data.
+    const fn classify(&self, holding: &Holding) -> UsageBytes {
+        match (self.is_pinned, self.is_kept) {
+            (true, _) => UsageBytes { dirty: 0, clean: 0, kept: holding.dirty + holding.clean },
+            (false, true) => UsageBytes { dirty: holding.dirty, clean: 0, kept: holding.clean },
+            (false, false) => UsageBytes { dirty: holding.dirty, clean: holding.clean, kept: 0 },
+        }
+    }
+}
+
+/// The first `depth` components of a directory's path.
+fn start_of(directory: &[u8], depth: u32) -> &[u8] {
+    bb_cluster::path_chain(directory).take(depth as usize + 1).last().unwrap_or_default()
 }

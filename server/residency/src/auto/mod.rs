@@ -13,13 +13,11 @@
 //! | `schedule` | `Schedule` | the choice of regions; pins and pauses |
 //! | `serve` | | the requests for these operations, on the file's primary |
 //! | `aging` | `Aging` | syncs because of age |
-//! | `pinned` | `PinnedCount` | the count of pinned bytes |
 //! | `census`, `quota` | `Census`, `Quotas` | the bytes of each Unix group, and the enforcement of quotas |
 
 mod aging;
 mod census;
 mod needs;
-mod pinned;
 mod pressure;
 mod quota;
 mod schedule;
@@ -42,7 +40,6 @@ use bb_transport::{Incoming, Role};
 use futures_util::future::LocalBoxFuture;
 
 pub(super) use self::aging::Aging;
-pub(super) use self::pinned::PinnedCount;
 pub(super) use self::pressure::Room;
 use self::pressure::{Pressure, Thresholds};
 pub(super) use self::quota::Quotas;
@@ -176,11 +173,14 @@ impl ResidencyService {
     #[inline(never)]
     pub fn engine_status(self: &Rc<Self>) -> LocalBoxFuture<'_, EngineStatus> {
         boxed(|| async move {
-            let pinned_bytes = self.pinned.bytes().await;
+            let pinned_bytes = self.pins.count.bytes().await;
             let (paused_files, paused) = self.schedule.paused();
             let in_use = |partition: &Rc<Partition>| {
                 partition.state().regions.queues().eligible(Queue::InUse, |_| true).bytes
             };
+            let annex = self.ctx.shared.annex();
+            let in_scratch =
+                |partition: &Rc<Partition>| partition.state().regions.scratch_bytes(&annex);
             EngineStatus {
                 pinned_bytes,
                 operations: self.queue.unfinished(),
@@ -191,6 +191,7 @@ impl ResidencyService {
                 prestage_bytes: self.queue.prestage_backlog(),
                 filled_bytes: self.fills.filled_bytes(),
                 in_use_bytes: self.partitions.all().iter().map(in_use).sum(),
+                scratch_bytes: self.partitions.all().iter().map(in_scratch).sum(),
                 purged_age_seconds: self.schedule.purged_age_seconds(),
             }
         })

@@ -122,7 +122,8 @@ impl Quotas {
     }
 
     async fn call_all_nodes(&self, orders: Vec<QuotaOrder>) -> GroupUsageReply {
-        let (body, map) = (encode(&GroupUsageRequest { orders }), self.ctx.shared.map());
+        let (body, map) =
+            (encode(&GroupUsageRequest { orders, query: None }), self.ctx.shared.map());
         let calls = map.data_nodes().map(|node| {
             let request = Outgoing::new(
                 Kind::GroupUsage,
@@ -137,14 +138,18 @@ impl Quotas {
     }
 
     pub(crate) async fn serve(self: &Rc<Self>, request: &Incoming) -> Result<Response, Failure> {
-        let GroupUsageRequest { orders } = decode(&request.body)?;
+        let GroupUsageRequest { orders, query } = decode(&request.body)?;
         if !orders.is_empty() {
             check_server(&request.peer)?;
             self.start_orders(orders);
             return Ok(Response::default());
         }
         let visible = self.visible_groups(&request.peer).await?;
-        let usage = self.census.group_usage().await;
+        if query.is_some() && visible.is_some() {
+            let why = "only administrators may see the usage of all users";
+            return Err(Failure::errno(libc::EACCES, why));
+        }
+        let usage = self.census.group_usage(query).await;
         let mut shown_by = self.shown_by.borrow_mut();
         shown_by.retain(|_, count| *count > self.census.ended());
         let evicting =

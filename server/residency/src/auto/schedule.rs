@@ -247,7 +247,11 @@ impl Schedule {
         // An unpin, or the end of a keep, puts the regions in the record's partition back.
         let is_exempt =
             |file: &FileRecord| file.rare().pinned || work == Work::Purge && file.is_kept();
-        if self.is_held(partition, id.fid, work) || state.files.get(id.fid).is_some_and(is_exempt) {
+        let is_scratch = work == Work::Sync && self.ctx.shared.annex().scratch_of(id.fid).is_some();
+        if is_scratch
+            || self.is_held(partition, id.fid, work)
+            || state.files.get(id.fid).is_some_and(is_exempt)
+        {
             return None;
         }
         let region = state.regions.get(id)?;

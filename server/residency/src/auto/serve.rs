@@ -49,7 +49,10 @@ impl ResidencyService {
             return Ok(Response::body(encode(&AutoReply::default())));
         }
         // The regions of a deleted file are about to be dropped.
-        let Some(record) = partition.file(fid).filter(|record| !record.rare().dropping) else {
+        let Some(record) = partition
+            .file(fid)
+            .filter(|record| !record.rare().dropping && !record.key.is_scratch())
+        else {
             return Ok(Response::body(encode(&AutoReply::default())));
         };
         if record.is_unidentified() {

@@ -76,7 +76,7 @@ impl LocalShards for Links {
         let (tick, has_others) = (shared.tick(), self.id.count > 1);
         let map = (change.map && has_others).then(|| Arc::new((*shared.map()).clone()));
         for (to, map) in (1..self.id.count).zip(std::iter::repeat(map)) {
-            let annex = change.map.then(|| (*shared.annex()).clone());
+            let annex = change.map.then(|| bb_cluster::Annex::clone(&shared.annex()));
             self.post(to, move |shard| {
                 if let Some(annex) = annex {
                     shard.context().shared.set_annex(annex);

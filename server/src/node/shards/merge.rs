@@ -123,7 +123,7 @@ fn add_scrub(sum: &mut ScrubStatus, one: ScrubStatus) {
 
 fn add_engine(sum: &mut EngineStatus, one: EngineStatus) {
     add!(sum, one; pinned_bytes, operations, synced_bytes, purged_bytes, paused_files);
-    add!(sum, one; prestage_bytes, filled_bytes, in_use_bytes);
+    add!(sum, one; prestage_bytes, filled_bytes, in_use_bytes, scratch_bytes);
     sum.purged_age_seconds = sum.purged_age_seconds.into_iter().chain(one.purged_age_seconds).min();
     sum.paused.extend(one.paused);
 }

@@ -18,9 +18,11 @@ use bb_proto::kind::Scope;
 use bb_proto::lost::LostList;
 use bb_proto::meta::{Done, decode, encode};
 use bb_proto::needs::PinnedSpace;
+use bb_proto::pins::Released;
 use bb_proto::quota::GroupUsageReply;
 use bb_proto::rebalance::RebalanceReport;
 use bb_proto::rebuild::{RebuildDemand, RiskReply};
+use bb_proto::scratch::SurveyReply;
 use bb_proto::{Code, DeviceId, Failure, Kind, PartitionId, Writer};
 use bb_runtime::{Rt, boxed};
 use bb_transport::relay::{HostEnd, Relay, RelayEnd, RelayHost};
@@ -141,6 +143,8 @@ impl Router {
             Kind::Accounting => boxed(|| self.all(request, bb_namespace::accounting::merge)),
             Kind::PinnedSpace => boxed(|| self.all(request, PinnedSpace::sum)),
             Kind::KeepSurvey => boxed(|| self.all(request, KeepSurveyReply::sum)),
+            Kind::ScratchSurvey => boxed(|| self.all(request, SurveyReply::sum)),
+            Kind::ReleasePins => boxed(|| self.all(request, Released::sum)),
             Kind::GroupUsage => boxed(|| self.all(request, GroupUsageReply::sum)),
             Kind::TreeBarrier | Kind::RefuseWrites | Kind::Rotation => {
                 boxed(|| self.all(request, |_: Vec<Done>| Done {}))

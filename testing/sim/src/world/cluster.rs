@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_cluster::{Annex, Change, ClusterMap, DeviceState, Leave, NodeEntry, redundancy};
+use bb_cluster::{Change, ClusterMap, DeviceState, IndexedAnnex, Leave, NodeEntry, redundancy};
 use bb_nvme::{DeviceRef, SimDisk};
 use bb_proto::meta::{GetMap, GetMapReply, decode, encode};
 use bb_proto::{DeviceId, Kind, NodeId, PgId, ServiceClass};
@@ -251,7 +251,7 @@ impl World {
     }
 
     /// The newest annex on any running node.
-    pub fn annex(&self) -> Rc<Annex> {
+    pub fn annex(&self) -> Rc<IndexedAnnex> {
         let all = self.nodes().into_iter().map(|node| node.context().shared.annex());
         all.max_by_key(|annex| annex.epoch).unwrap_or_default()
     }

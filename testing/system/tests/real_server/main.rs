@@ -68,6 +68,7 @@ mod rebalance;
 mod rebuild;
 mod report;
 mod salvage;
+mod scratch;
 mod scrub;
 mod second_cluster;
 mod secure_defaults;

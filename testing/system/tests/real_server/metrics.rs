@@ -79,7 +79,9 @@ fn has(program: &str) -> bool {
 
 #[test]
 fn metrics_count_the_work_and_match_the_alerts_the_dashboard_and_the_manual() {
-    let cluster = TestCluster::started(with_metrics(single(64)));
+    let mut named = with_metrics(single(64));
+    named.servers[0].show_names = true;
+    let cluster = TestCluster::started(named);
     let client = cluster.client(60);
     write(&client, "/private-name", &bytes(1, FILE_BYTES)).expect("writes");
     assert_eq!(read(&cluster.client(60), "/private-name").len(), FILE_BYTES);
@@ -88,6 +90,9 @@ fn metrics_count_the_work_and_match_the_alerts_the_dashboard_and_the_manual() {
     let size = FILE_BYTES as f64;
     let data = |name| sum(&scrape, name, "") - sum(&scrape, name, "device=\"log\"");
     assert_eq!(sum(&scrape, "buffered_bytes", "dirty"), size);
+    for by in ["user", "group", "directory"] {
+        assert_eq!(sum(&scrape, "cluster_usage_bytes", &format!("by=\"{by}\"")), size, "{by}");
+    }
     assert_eq!(data("device_written_bytes_total") / size, 1.5);
     assert!(data("device_read_bytes_total") >= size);
     let puts = sum(&scrape, "request_duration_seconds_count", "\"put\"");

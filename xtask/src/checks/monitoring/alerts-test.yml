@@ -25,6 +25,8 @@ tests:
         values: '_x20 1x30'
       - series: 'burstbay_cluster_warning{cluster_id="c",instance="n1",kind="no_authentication"}'
         values: '_x20 1x30'
+      - series: 'burstbay_cluster_warning{cluster_id="c",instance="n1",kind="pins_fill_space"}'
+        values: '_x20 1x30'
       - series: 'burstbay_device_up{cluster_id="c",instance="n1",device="1"}'
         values: '1x20 0x30'
       - series: 'burstbay_device_wear_ratio{cluster_id="c",instance="n1",device="1"}'
@@ -60,6 +62,7 @@ tests:
           - {labels: '{alertname="BurstbayRebuildBlocked"}', value: 1}
           - {labels: '{alertname="BurstbayBufferFull"}', value: 1}
           - {labels: '{alertname="BurstbayNoAuthentication"}', value: 1}
+          - {labels: '{alertname="BurstbayClusterWarning"}', value: 1}
           - {labels: '{alertname="BurstbayDeviceFailed"}', value: 1}
           - {labels: '{alertname="BurstbayDeviceSmartWarning"}', value: 1}
           - {labels: '{alertname="BurstbayCorruptBlocks"}', value: 1}

@@ -18,7 +18,7 @@ use futures_util::stream::{self, StreamExt};
 use serde_json::{Value, json};
 
 use self::arguments::{DataCommand, Discard};
-use super::confirm;
+use crate::confirm;
 use crate::connection::ConnectionArgs;
 use crate::error::CommandError;
 use crate::output::{self, counted};

@@ -7,6 +7,7 @@
 //! | `sources` | reading those, and finding all mistakes |
 //! | `plan` | the keyword of each file, if names overlap |
 //! | `trees` | starting and ending trees, and starting keeps |
+//! | `scratch` | a job's scratch directory |
 //! | `messages` | the limit on messages about a policy |
 //! | `check` | `--check` without a cluster |
 
@@ -15,6 +16,7 @@ mod check;
 pub mod messages;
 mod plan;
 pub mod policy;
+mod scratch;
 mod sources;
 mod trees;
 
@@ -59,7 +61,12 @@ impl Tool for StageIn {
         self.options.run(
             Self::NAME,
             &arguments,
-            |keyword| keyword == Keyword::In || keyword.is_tree() || keyword.is_keep(),
+            |keyword| {
+                keyword == Keyword::In
+                    || keyword.is_tree()
+                    || keyword.is_keep()
+                    || keyword.is_scratch()
+            },
             false,
         )
     }
@@ -160,6 +167,17 @@ impl Options {
             items.into_iter().partition(|it| it.keyword.is_tree());
         let (keeps, items): (Vec<_>, Vec<_>) =
             items.into_iter().partition(|item| item.keyword.is_keep());
+        let (scratch, items): (Vec<_>, Vec<_>) =
+            items.into_iter().partition(|item| item.keyword.is_scratch());
+        if is_stage_in {
+            // A job whose size does not fit fails before it has loaded anything.
+            scratch::start(session, &scratch, self.verbose).await;
+            if session.failures() > 0 {
+                return;
+            }
+        } else {
+            scratch::remove(session, &scratch, self.verbose).await;
+        }
         let mut plan = plan::make(session, &items).await;
         if is_stage_in {
             self.apply(session, &plan, Residency::Prestage, &[Keyword::In]).await;

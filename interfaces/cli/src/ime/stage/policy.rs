@@ -15,6 +15,8 @@ use crate::output;
 const DIRECTIVE: &[u8] = b"#BB_LUA";
 /// Names a policy file in a directive.
 const POLICY: &str = "POLICY";
+/// Has the path of a job's scratch directory.
+pub const SCRATCH_VARIABLE: &str = "BB_SCRATCH";
 /// A name takes several hundred bytes of memory until the command ends.
 const NAMES_MAX: usize = 1_000_000;
 const TOO_MANY_NAMES: &str = "a policy can have at most 1,000,000 names; name directories instead";
@@ -41,6 +43,8 @@ pub enum Keyword {
     WriteBack,
     /// Keep the directory in the buffer for this many seconds from the stage-in on.
     Keep(u64),
+    /// Make `$BB_SCRATCH` a scratch directory of this many bytes, from the stage-in to the stage-out.
+    Scratch(u64),
 }
 
 impl Keyword {
@@ -54,12 +58,18 @@ impl Keyword {
         matches!(self, Self::Keep(_))
     }
 
+    /// True for `SCRATCH`.
+    pub const fn is_scratch(self) -> bool {
+        matches!(self, Self::Scratch(_))
+    }
+
     fn parse(word: &[u8]) -> Option<Self> {
         let all = [
             Self::In,
             Self::Cache,
             Self::WriteBack,
             Self::Keep(DEFAULT_SECONDS),
+            Self::Scratch(0),
             Self::Sync,
             Self::Purge,
             Self::Retain,
@@ -80,6 +90,7 @@ impl fmt::Display for Keyword {
             Self::Cache => "CACHE_TREE",
             Self::WriteBack => "WRITE_BACK_TREE",
             Self::Keep(_) => "KEEP",
+            Self::Scratch(_) => "SCRATCH",
         })
     }
 }
@@ -353,10 +364,15 @@ fn statement(
     };
     let (keyword, shown) = (Keyword::parse(&first.text), first.shown());
     if keyword.is_none() && !(symbols.is_some() && shown.eq_ignore_ascii_case(POLICY)) {
-        let last = if symbols.is_some() { ", DISCARD or POLICY" } else { " or DISCARD" };
+        let last = if symbols.is_some() { ", DISCARD, SCRATCH or POLICY" } else { " or DISCARD" };
         return Err(format!(
             "unknown keyword '{shown}'; use IN, CACHE_TREE, WRITE_BACK_TREE, KEEP, SYNC, PURGE, RETAIN{last}"
         ));
+    }
+    if keyword.is_some_and(Keyword::is_scratch) {
+        // Slurm sets the variable only for a directive.
+        symbols.ok_or("SCRATCH must be a directive of the job script")?;
+        return Ok((Some(Keyword::Scratch(scratch_bytes(names)?)), vec![SCRATCH_VARIABLE.into()]));
     }
     let Some((_, before_last)) = names.split_last() else {
         return Err(format!("{shown} needs at least one name"));
@@ -365,9 +381,10 @@ fn statement(
     for (index, word) in before_last.iter().enumerate() {
         // `DISCARD a SYNC b` must not remove b. In `PURGE in out`, however, `in` is a name.
         let label = word.bare.split(|byte| *byte == b':').next().unwrap_or_default();
-        // `keep` is an ordinary word too, which `starts_remark` judges.
+        // `keep` is an ordinary word too, which `starts_remark` judges. `scratch` is a common name.
         let stands_out = |other: Keyword| {
-            discards && !other.is_keep() || label.iter().all(u8::is_ascii_uppercase)
+            let is_capitals = label.iter().all(u8::is_ascii_uppercase);
+            !other.is_scratch() && (discards && !other.is_keep() || is_capitals)
         };
         if Keyword::parse(label).is_some_and(stands_out) {
             let word = word.shown();
@@ -406,6 +423,17 @@ fn keep_seconds(time: &[Word]) -> Result<u64, String> {
     let text = time.iter().map(Word::shown).collect::<Vec<_>>().join(" ");
     crate::keep::parse_duration(&text).map_err(|why| {
         format!("KEEP takes one directory and a time, but '{}' follows; {why}", excerpt(&text))
+    })
+}
+
+/// The words after `SCRATCH`, such as `500G` or `500 GiB`.
+fn scratch_bytes(size: &[Word]) -> Result<u64, String> {
+    let text = size.iter().map(Word::shown).collect::<Vec<_>>().join(" ");
+    crate::scratch::parse_size(&text).map_err(|_| {
+        format!(
+            "SCRATCH takes a size of at least 64K, such as 500G, but '{}' follows",
+            excerpt(&text)
+        )
     })
 }
 

@@ -11,7 +11,7 @@ use bb_staging::session::Session;
 use bb_staging::store::location::join;
 
 use super::arguments::Options;
-use super::policy::{Keyword, Name, Policy};
+use super::policy::{Keyword, Name, Policy, SCRATCH_VARIABLE};
 use crate::error::CommandError;
 use crate::{output, report};
 
@@ -60,7 +60,20 @@ pub async fn items(
     let resolvers = session.map(Resolvers::new);
     let mut items = Vec::new();
     for (keyword, name) in policy.names.into_iter().filter(|(keyword, _)| is_own(*keyword)) {
-        let item = Item { keyword, text: in_directory(options, &name.text), name };
+        let mut item = Item { keyword, text: in_directory(options, &name.text), name };
+        if keyword.is_scratch() {
+            match std::env::var_os(SCRATCH_VARIABLE).filter(|path| !path.is_empty()) {
+                Some(path) => item.text = in_directory(options, path.as_bytes()),
+                None if options.check => continue,
+                None => {
+                    let why = format!(
+                        "SCRATCH needs {SCRATCH_VARIABLE}, which Slurm sets only with burst_buffer.lua"
+                    );
+                    policy.mistakes.push(format!("{}{why}", item.name.origin));
+                    continue;
+                }
+            }
+        }
         match check(resolvers.as_ref(), &item) {
             Ok(()) => items.push(item),
             Err(error) => policy.mistakes.push(format!("{}{error}", item.name.origin)),

@@ -12,6 +12,8 @@ use crate::write_back::Hints;
 
 /// Names may take the metadata budget divided by this. Inline data takes up to half of it.
 const SHARE_DIVISOR: u64 = 4;
+/// A name in a scratch directory also stands for its file's record, region and group, which no sync frees.
+const SCRATCH_FACTOR: u64 = 4;
 /// Far from the limit, a user's verdict is kept for this long. Counting visits all partitions.
 const VERDICT_TIME: Duration = Duration::from_millis(100);
 /// More than a shard can add in that time.
@@ -59,14 +61,17 @@ impl Hosted {
             return Ok(());
         }
         let (mut all, mut own) = (0, 0);
+        let annex = self.view.trees.ctx.shared.annex();
         for replica in self.host.partitions.replicas() {
-            for tree in replica.state().names.trees().values() {
-                all += tree.charged_bytes();
-                own += tree.bytes_of(uid);
+            for (id, tree) in replica.state().names.trees() {
+                let is_scratch = annex.tree(*id).is_some_and(|tree| tree.scratch().is_some());
+                let factor = if is_scratch { SCRATCH_FACTOR } else { 1 };
+                all += factor * tree.charged_bytes();
+                own += factor * tree.bytes_of(uid);
             }
         }
         // An ad hoc instance has no other user.
-        let used = if self.view.tree.is_whole_namespace() { all / 2 } else { all + own };
+        let used = if self.bfs().is_single_user() { all / 2 } else { all + own };
         budget.is_tight.set(used + MARGIN_BYTES >= budget.bytes_max);
         if !budget.is_tight.get() {
             budget.has_room.set(uid, now + VERDICT_TIME);
@@ -74,8 +79,8 @@ impl Hosted {
         if used < budget.bytes_max {
             return Ok(());
         }
-        let why = "the names of this user in write-back trees fill their share of a server's \
-                   memory; remove files, or end a tree with `bbctl tree off`";
+        let why = "the names of this user in write-back trees and scratch directories fill their \
+                   share of a server's memory; remove files, or end a tree";
         Err(Failure::errno(libc::ENOSPC, why))
     }
 }

@@ -31,6 +31,9 @@ impl Hosted {
         inode: &Inode,
         is_complete: bool,
     ) -> Result<Local, Failure> {
+        if self.view.tree.scratch().is_some() {
+            return Err(bb_proto::scratch::sync_refusal());
+        }
         let place =
             self.host.places.get(&self.view.fid(number)).filter(|_| inode.backing.is_none());
         let in_subtree = match place {

@@ -172,6 +172,10 @@ impl Hosted {
     /// Precedes a read. Only a read with `starts` begins a loan to all: each create follows the lookup
     /// of a missing name.
     pub(super) fn lend(&self, loan: &Loan, holder: Option<u64>, starts: bool) -> Lent {
+        // An eviction needs to know of each open, and would have to recall each loan.
+        if self.view.tree.evicts() {
+            return Lent::No;
+        }
         let directory = loan.directory;
         let now = self.view.trees.ctx.rt.now();
         // A recall of the loan would wait for the deferred creates, which would wait for the recall.

@@ -12,11 +12,13 @@
 //! | `fork` | direct changes of their data and places, and the copies that spare them |
 //! | `prepare` | completing them for a pass |
 //! | `open_marks` | the open files that keep a tree from ending |
+//! | `eviction` | counting the files of a scratch directory, and removing the unused ones |
 //! | `upkeep` | splitting directories, and dropping files, results and ended trees |
 
 mod backing;
 mod budget;
 mod creation;
+mod eviction;
 mod fork;
 mod loans;
 mod open_marks;
@@ -38,7 +40,7 @@ use bb_partition::names::mutation::{Local, NameChange, NameMutation, NameOutcome
 use bb_partition::names::records::{Inode, ROOT};
 use bb_partition::{Mutation, Partition, PartitionHost};
 use bb_proto::meta::{decode, encode};
-use bb_proto::{Code, Failure, Rights, ServiceClass};
+use bb_proto::{Code, Failure, Kind, Rights, ServiceClass};
 use bb_residency::ResidencyService;
 use bb_runtime::boxed;
 use bb_transport::{Incoming, Response};
@@ -50,6 +52,7 @@ use self::prepare::Preparations;
 use self::upkeep::Chore;
 use super::messages::{Call, FileCall, Loan, Reply, Request};
 use super::publish::Publishers;
+use super::scratch_space::Ledgers;
 use super::view::View;
 use super::{WriteBack, busy};
 use crate::contents::Reader;
@@ -62,11 +65,13 @@ pub struct NameHost {
     residency: Rc<ResidencyService>,
     budget: Budget,
     loans: Loans,
+    /// The scratch directories that this shard owns.
+    ledgers: Ledgers,
     /// Orders a file's opens and its drop. It is taken before the file lock.
     lifetimes: FileLocks,
     /// Orders the calls on a backing file. It is taken after the file lock.
     backings: FileLocks,
-    /// Admits one call of [`View::retire_staging`] for each root.
+    /// Admits one call of [`View::retire_staging`], or one eviction for names, for each root.
     retirements: FileLocks,
     preparations: Preparations,
     publishers: Publishers,
@@ -119,6 +124,7 @@ impl NameHost {
             residency,
             budget: Budget::new(metadata_bytes_max),
             loans: Loans::default(),
+            ledgers: Ledgers::default(),
             lifetimes: FileLocks::default(),
             backings: FileLocks::default(),
             retirements: FileLocks::default(),
@@ -140,8 +146,7 @@ impl NameHost {
     pub fn unpublished_names(&self) -> u64 {
         let of = |partition: Rc<Partition>| -> u64 {
             let state = partition.state();
-            let is_listed =
-                |id: u64| self.trees.tree(id).is_some_and(|it| !it.is_whole_namespace());
+            let is_listed = |id: u64| self.trees.tree(id).is_some_and(|tree| tree.is_publishable());
             let trees = state.names.trees().iter().filter(|(id, _)| is_listed(**id));
             trees.map(|(_, tree)| tree.differing + tree.changed).sum()
         };
@@ -163,6 +168,26 @@ impl NameHost {
         let partition = partition.ok_or_else(|| busy("the file's partition is moving"))?;
         let hosted = Hosted { host: self, view, tenure: partition.tenure(), partition };
         boxed(|| hosted.serve_file(call)).await.map(drop)
+    }
+
+    /// Handles the requests about scratch directories.
+    ///
+    /// # Errors
+    /// `ENOSPC` if the directory has no room for an allowance.
+    #[inline(never)]
+    pub fn serve_scratch<'a>(
+        self: &'a Rc<Self>,
+        request: &'a Incoming,
+    ) -> LocalBoxFuture<'a, Result<Response, Failure>> {
+        boxed(|| async move {
+            if request.header.kind == Kind::ScratchSurvey {
+                return Ok(Response::body(encode(&self.survey(decode(&request.body)?).await?)));
+            }
+            let partition = self.partitions.addressed(&request.header)?;
+            let wanted = decode(&request.body)?;
+            let reply = self.ledgers.serve(&self.trees, partition.tenure(), wanted).await?;
+            Ok(Response::body(encode(&reply)))
+        })
     }
 
     /// Handles `Kind::Names`. With `refuses_writes`, clients cannot change names.

@@ -61,6 +61,9 @@ impl Hosted {
             }
         }
         let opened = self.open_inode(opening, &inode, false).await?;
+        if self.view.tree.evicts() {
+            Box::pin(self.note_use(opening.inode)).await?;
+        }
         let mut opened = self.opened(opening, opened)?;
         if opening.is_ahead {
             // The reply stands for a lookup too, which counts the file's blocks.

@@ -28,7 +28,7 @@ const SCAN_RECORDS: usize = 20_000;
 /// The names that a host examines for a page of lent files.
 const LENT_PAGE_NAMES: usize = 63;
 /// A later mtime was set by utimens, and is not the time of a write.
-const CLOCK_SKEW_MAX_NS: i64 = 60_000_000_000;
+pub(super) const CLOCK_SKEW_MAX_NS: i64 = 60_000_000_000;
 
 /// Selects inodes by their numbers and records.
 type Filter<'a> = &'a dyn Fn(u64, &Inode) -> bool;

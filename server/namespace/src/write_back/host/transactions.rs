@@ -53,6 +53,11 @@ impl Hosted {
             // This may repeat a request that was admitted.
             reply.outcome = log(&self.partition, NameChange::Resolve(attempt)).await?;
             if reply.outcome.verdict() == Verdict::Rejected {
+                if admitted.as_ref().is_err_and(|failure| failure.errno == libc::ENOSPC)
+                    && Box::pin(self.evict_for_names()).await
+                {
+                    return Err(crate::write_back::busy("old files are being evicted"));
+                }
                 admitted?;
             }
             return Ok(reply);

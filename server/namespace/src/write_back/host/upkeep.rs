@@ -45,7 +45,13 @@ pub(super) enum Chore {
     Split { tree: u64, directory: u64 },
     Drop { tree: u64, inode: u64 },
     Discard { tree: u64 },
+    Expire { tree: u64 },
     Forget,
+}
+
+/// The sweeps between two searches for files that have been unused for `idle_seconds`.
+fn expiry_rounds(idle_seconds: u64) -> u64 {
+    (idle_seconds / 10).clamp(1, 60)
 }
 
 impl NameHost {
@@ -60,7 +66,10 @@ impl NameHost {
                 host.preparations.expire(rt.now());
                 host.publishers.expire(rt.now());
                 host.mark_open_files();
-                host.loans.sweep(rt.now(), |id| host.trees.tree(id).is_some());
+                let has_tree = |id| host.trees.tree(id).is_some();
+                host.loans.sweep(rt.now(), has_tree);
+                host.ledgers.retain(has_tree);
+                host.partitions.allowances.retain(has_tree);
                 let before = std::mem::take(&mut prepared);
                 for partition in host.partitions.partitions() {
                     host.loans.note_tenure(&partition, host.trees.ctx.shared.map().epoch);
@@ -76,13 +85,13 @@ impl NameHost {
                     if round % ATTEMPT_TICKS == 0 {
                         host.start(&partition, Chore::Forget);
                     }
-                    host.sweep(&partition);
+                    host.sweep(&partition, round);
                 }
             }
         })
     }
 
-    fn sweep(self: &Rc<Self>, partition: &Rc<Partition>) {
+    fn sweep(self: &Rc<Self>, partition: &Rc<Partition>, round: u64) {
         let state = partition.state();
         self.start_chores(partition, 0);
         for (id, table) in state.names.trees() {
@@ -94,6 +103,10 @@ impl NameHost {
                 continue;
             };
             self.start_tree_chores(partition, *id, usize::MAX);
+            let idle_seconds = tree.scratch().and_then(|settings| settings.idle_seconds);
+            if idle_seconds.is_some_and(|seconds| round.is_multiple_of(expiry_rounds(seconds))) {
+                self.start(partition, Chore::Expire { tree: *id });
+            }
             if table.inodes().get(&ROOT).is_some_and(|root| root.rare().publisher.is_some()) {
                 self.publishers.recover(&self.trees.view(tree));
             }
@@ -152,6 +165,7 @@ impl NameHost {
             Chore::Split { tree, directory } => Box::pin(hosted(tree)?.split(directory)).await,
             Chore::Drop { tree, inode } => Box::pin(hosted(tree)?.drop_inode(inode)).await,
             Chore::Discard { tree } => Box::pin(self.discard(partition, tree)).await,
+            Chore::Expire { tree } => Box::pin(hosted(tree)?.expire()).await,
             Chore::Forget => Box::pin(self.forget(partition)).await,
         }
     }

@@ -45,8 +45,7 @@ impl WriteBack {
         let page = bfs.readdir(&Credentials::default(), &anchored(root, b""), b"", 2).await;
         let page = confirmed(bfs, page).await.map_err(|error| to_failure(&error))?;
         if page.entries.iter().any(|entry| entry.name != STAGING_DIRECTORY) {
-            let why =
-                "a write-back tree must start as an empty directory; copy the files in afterwards";
+            let why = "the directory must be empty; copy the files in afterwards";
             return Err(Failure::errno(libc::ENOTEMPTY, why));
         }
         if is_whole { Ok(()) } else { check_without_acl(bfs, root).await }
@@ -68,7 +67,7 @@ async fn check_without_acl(bfs: &dyn Bfs, root: &BfsHandle) -> Result<(), Failur
     } else {
         return Ok(());
     };
-    let why = format!("a write-back tree cannot have access control lists; {remedy}");
+    let why = format!("the directory must have no access control lists; {remedy}");
     Err(Failure::errno(libc::EOPNOTSUPP, why))
 }
 
@@ -146,6 +145,9 @@ impl View {
     /// The attempt must be repeated.
     pub async fn publish_all(&self) -> Result<Option<Failure>, Failure> {
         let details = self.tree.details();
+        if details.scratch.is_some() {
+            return Ok(None);
+        }
         let published = async {
             if !details.is_forced {
                 self.check_closed().await?;
@@ -179,6 +181,9 @@ impl View {
 
     /// Removes the staging directory of a sealed tree.
     pub async fn clean_up(&self) -> Result<(), Failure> {
+        if self.tree.scratch().is_some() {
+            return Ok(());
+        }
         let state = self.publish(self.job(Scope::CleanUp, ROOT)).await?;
         // Any other failure has been logged, and leaves the directory behind.
         match state.failures.iter().any(|it| is_transient(&it.failure)) {

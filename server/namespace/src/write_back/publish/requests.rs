@@ -43,7 +43,8 @@ impl Publisher for WriteBack {
         progress: &RefCell<FlushProgress>,
     ) -> LocalBoxFuture<'_, ()> {
         Box::pin(async move {
-            let ids: Vec<u64> = self.ctx.shared.annex().trees.iter().map(|tree| tree.id).collect();
+            let ids: Vec<u64> =
+                self.ctx.shared.annex().listed_trees().map(|tree| tree.id).collect();
             let views = ids.into_iter().filter_map(|id| self.tree(id)).map(|tree| self.view(tree));
             for view in views.filter(|view| view.publisher() == partition && view.tree.is_active())
             {

@@ -282,6 +282,9 @@ fn pin_holds_until_the_unpin() -> bool {
     in_small_cluster(64 << 20, |world| async move {
         let process = client(&world).await;
         let client = &process.client;
+        // The file must pass the sync threshold, and stay within the limit on pins.
+        let share = bb_cluster::Command::annex(bb_cluster::AnnexChange::KeepShare(90));
+        client.change_cluster(share).await.expect("set");
         run(client, "/pinned", Residency::Pin).await;
         write(client, "/pinned", 0, &contents(24 * MIB, 1)).await;
         world.rt.sleep(Duration::from_secs(30)).await;

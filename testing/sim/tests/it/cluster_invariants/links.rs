@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_cluster::{Annex, NodeEntry, Policy};
+use bb_cluster::{IndexedAnnex, NodeEntry, Policy};
 use bb_proto::NodeId;
 use bb_proto::meta::Residency;
 use bb_runtime::Executor;
@@ -75,7 +75,7 @@ impl Cluster {
         }
     }
 
-    fn annex(&self) -> Rc<Annex> {
+    fn annex(&self) -> Rc<IndexedAnnex> {
         let all = self.world.nodes().into_iter().map(|node| node.context().shared.annex());
         all.max_by_key(|annex| annex.epoch).expect("a running node")
     }

@@ -385,6 +385,37 @@ fn successors_of_a_removed_checkpoint_are_synced_at_once() {
 }
 
 #[test]
+fn chain_of_successors_ends_in_a_cache_and_continues_for_checkpoints() {
+    simulate(3, async |world, owner| {
+        set_threshold(world, 90).await;
+        execute(world, &Command::annex(AnnexChange::SyncAge(600))).await;
+        let entry = |number: u8| {
+            format!("/cache/{}{}", char::from(b'g' + number / 8), char::from(b'g' + number % 8))
+        };
+        let step = |number: u8| format!("/run/step{number}");
+        for directory in ["/cache", "/run"] {
+            owner.mkdir(directory.as_bytes(), 0o755).await.expect("creates");
+        }
+        for number in 0..12 {
+            write(owner, &entry(number), 1).await;
+        }
+        write(owner, &step(0), 1).await;
+        for path in [entry(0), step(0)] {
+            assert_eq!(run(owner, Residency::Sync, &path).await, [""; 0]);
+        }
+        for number in 0..20 {
+            owner.unlink(entry(number).as_bytes()).await.expect("removes");
+            write(owner, &step(number + 1), 1).await;
+            owner.unlink(step(number).as_bytes()).await.expect("removes");
+            world.rt.sleep(AGE).await;
+            write(owner, &entry(number + 12), 1).await;
+            assert!(is_saved(world, &step(number + 1), 1), "step {number}");
+        }
+        assert!((20..32).all(|number| !is_saved(world, &entry(number), 1)));
+    });
+}
+
+#[test]
 fn direct_change_just_after_an_overwrite_is_a_conflict() {
     simulate(3, async |world, owner| {
         set_threshold(world, 90).await;

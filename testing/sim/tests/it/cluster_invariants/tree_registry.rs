@@ -16,7 +16,7 @@ fn errno<T>(result: bb_client::Result<T>) -> i32 {
 /// The state of the only tree on each node.
 fn states(world: &World) -> Vec<Option<TreeState>> {
     let annexes = world.nodes().into_iter().map(|node| node.context().shared.annex());
-    annexes.map(|annex| annex.trees.first().map(bb_cluster::Tree::state)).collect()
+    annexes.map(|annex| annex.all_trees().next().map(bb_cluster::Tree::state)).collect()
 }
 
 #[test]

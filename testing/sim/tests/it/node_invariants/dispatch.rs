@@ -78,9 +78,10 @@ fn restricted_form(header: &mut Header) -> (Vec<u8>, (Code, &'static str)) {
             (Vec::new(), SERVERS_ONLY)
         }
         Kind::PgStatus => (encode(&PgStatus { resolve: true, ..Default::default() }), SERVERS_ONLY),
-        Kind::GroupUsage => {
-            (encode(&GroupUsageRequest { orders: vec![QuotaOrder::default()] }), SERVERS_ONLY)
-        }
+        Kind::GroupUsage => (
+            encode(&GroupUsageRequest { orders: vec![QuotaOrder::default()], query: None }),
+            SERVERS_ONLY,
+        ),
         Kind::Unmap => (encode(&Unmap { start: true, all: false }), ADMINS_ONLY),
         Kind::QosRules => {
             let change = Some(RuleChange::removal(Subject::user(USER + 1)));
@@ -196,7 +197,7 @@ fn replies_to_a_user_contain_no_private_path() {
 
         let about_trees = |action| {
             let credentials = Credentials { uid: USER, gid: USER, ..Credentials::default() };
-            encode(&TreeRequest { credentials, action: Some(action), from: None })
+            encode(&TreeRequest { credentials, action: Some(action), ..TreeRequest::default() })
         };
         let epoch = shard.context().shared.map().epoch;
         let payer = Payer { uid: USER, path: 1, ..Payer::default() };

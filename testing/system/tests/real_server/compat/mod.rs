@@ -16,7 +16,7 @@ use bb_testkit::tie_to_parent;
 use tempfile::TempDir;
 
 /// The stored format versions.
-const FORMATS: RangeInclusive<u32> = 1..=23;
+const FORMATS: RangeInclusive<u32> = 1..=24;
 
 fn fixture(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../compat").join(name)

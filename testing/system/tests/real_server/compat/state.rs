@@ -305,6 +305,25 @@ fn real_cluster_state_of_format_23_is_read_written_and_synced() {
         });
         assert_eq!(frag_stat(cluster, "/kept/file")["clean"], 175_000);
         assert!(read(&cluster.client(60), "/kept/file") == contents("/kept/file", 175_000));
+        cluster.wait("scratch directories can start", 60, |_| {
+            let start =
+                cluster.client_command("bbctl").args(["scratch", "/s", "--size", "1M"]).output();
+            start.expect("starts").status.success()
+        });
+    });
+}
+
+#[test]
+fn real_cluster_state_of_format_24_is_read_written_and_synced() {
+    check_state(24, |cluster, bfs| {
+        start_all(cluster, bfs);
+        let client = cluster.client(60);
+        for (path, len) in [("/scratch/old", 300_000), ("/scratch/new", 900)] {
+            assert!(read(&client, path) == contents(path, len), "{path}");
+        }
+        assert!(write(&client, "/scratch/beyond", &bytes(1, 800_000)).is_err());
+        assert_eq!(fs::read_dir(bfs.join("scratch")).expect("lists").count(), 0);
+        assert!(crate::salvage::bbadm(cluster, 0, "--json usage").contains("5000000"));
     });
 }
 

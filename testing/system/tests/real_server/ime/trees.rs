@@ -52,7 +52,7 @@ pub fn rights(site: &Site) {
     let as_root = |script, expected| site.as_user(0, || site.prints(script, expected));
     as_root(
         "cd $SCRATCH; mkdir apps; bbctl tree cached apps; bbadm cluster trees forbid",
-        "new trees: forbidden\ntrees: 1 of at most 256\n",
+        "new trees: forbidden\ntrees: 1 of at most 1024\n",
     );
     site.as_user(ALICE, || {
         site.prints(
@@ -65,6 +65,6 @@ pub fn rights(site: &Site) {
     site.fails("bbctl tree cached /b", 1, "an administrator has forbidden new trees");
     as_root(
         "bbadm cluster trees allow >/dev/null; bbctl tree cached /b; bbadm cluster trees",
-        "new trees: allowed\ntrees: 2 of at most 256\n",
+        "new trees: allowed\ntrees: 2 of at most 1024\n",
     );
 }

@@ -15,7 +15,7 @@ use crate::support::{TestCluster, write};
 
 /// Each command, with arguments that succeed and arguments that fail. They run in this order.
 /// `bbadm device` must not change this machine, so it is only given names that do not exist.
-const CASES: [(&str, Option<&str>, Option<&str>); 94] = [
+const CASES: [(&str, Option<&str>, Option<&str>); 97] = [
     ("bbctl mkdir", Some("/d"), Some("/d")),
     ("bbctl cp", Some("bb:/f bb:/d/g"), Some("bb:/absent bb:/d")),
     ("bbctl cat", Some("/f"), Some("/absent")),
@@ -29,6 +29,9 @@ const CASES: [(&str, Option<&str>, Option<&str>); 94] = [
     ("bbctl pin", Some("/f"), Some("/d/../f")),
     ("bbctl unpin", Some("/f"), Some("/absent")),
     ("bbctl keep", Some(""), Some("/f")),
+    ("bbctl scratch", Some(""), Some("--size 1M /f")),
+    ("bbadm usage limit", Some("4242 1TB"), Some("4242 5")),
+    ("bbadm usage release", Some("4242"), Some("no-such-user")),
     ("bbctl tiers", Some(""), None),
     ("bbctl data list", Some(""), None),
     ("bbctl data recover", Some("out"), Some("out 0123456789abcdef0123456789abcdef")),

@@ -9,7 +9,8 @@ use bb_proto::rebuild::RiskReply;
 use serde_json::json;
 
 use super::{Cluster, PATIENCE, RETRY_DELAY, entry, obstacle};
-use crate::admin::{confirm, rebuild_wait, report_loss};
+use crate::admin::{rebuild_wait, report_loss};
+use crate::confirm;
 use crate::error::CommandError;
 use crate::output::{bytes, counted};
 

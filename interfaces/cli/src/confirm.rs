@@ -1,4 +1,4 @@
-//! Asks the administrator to confirm a change that cannot be undone.
+//! Asks the user to confirm a change that cannot be undone.
 
 use std::io::{self, BufRead, IsTerminal, Write};
 
