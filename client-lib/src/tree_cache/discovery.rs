@@ -133,7 +133,7 @@ impl TreeClient {
         let asked: Vec<u64> = cache.lock().scratch.ids.iter().copied().collect();
         cache.lock().scratch.due = self.rpc.rt().now() + SCRATCH_TIME;
         let fetch = self.rpc.rt().timeout(LIST_TIME, self.active_trees(asked.clone()));
-        let Ok(Some(mut trees)) = fetch.await else { return };
+        let Ok(Some(trees)) = fetch.await else { return };
         let listed = trees.iter().filter(|tree| tree.scratch.is_none());
         let revisions = listed.map(|tree| bb_proto::tree::revision(tree.id, tree.moved_at));
         self.discovery.listed.set(digest(revisions));
@@ -146,8 +146,6 @@ impl TreeClient {
             .scratch
             .ids
             .retain(|id| !asked.contains(id) || trees.iter().any(|tree| tree.id == *id));
-        // The servers must see each use of an evictable file, so they give no lease on one.
-        trees.retain(|tree| tree.scratch.is_none_or(|settings| !settings.evicts));
         state.set_trees(&trees);
     }
 

@@ -6,7 +6,6 @@ use std::path::Path;
 pub use bb_health::text::{bytes, counted, line, path};
 use bb_proto::meta::IDENTITY_DETAIL;
 use bb_proto::pins::LIMIT_DETAIL;
-use bb_proto::scratch::SYNC_REFUSAL;
 use bb_proto::write_back::SCRATCH_DETAIL;
 
 /// The strerror(3) text for `errno`.
@@ -29,6 +28,7 @@ pub fn client_error(error: &bb_client::Error) -> String {
         bb_client::Error::Errno { errno: libc::EBUSY, detail } if !detail.is_empty() => {
             format!("{}: {}", errno_text(libc::EBUSY), line(detail))
         }
+        bb_client::Error::Errno { detail, .. } if detail.starts_with(LIMIT_DETAIL) => line(detail),
         // Either the buffer or the backing file system can lack space.
         bb_client::Error::Errno { errno: libc::ENOSPC, detail } if !detail.is_empty() => {
             format!("{}: {detail}", errno_text(libc::ENOSPC))
@@ -47,11 +47,10 @@ pub fn client_error(error: &bb_client::Error) -> String {
             format!("{} ({})", errno_text(*errno), line(detail))
         }
         bb_client::Error::Errno { detail, .. }
-            if detail == SCRATCH_DETAIL || detail == SYNC_REFUSAL =>
+            if detail == SCRATCH_DETAIL || detail.contains("scratch directory") =>
         {
-            detail.clone()
+            line(detail)
         }
-        bb_client::Error::Errno { detail, .. } if detail.starts_with(LIMIT_DETAIL) => line(detail),
         bb_client::Error::Errno { errno, .. } => errno_text(*errno),
         other => other.to_string(),
     }
