@@ -150,10 +150,11 @@ pub struct SurveyReply {
     /// The number of partitions that were surveyed.
     #[prost(uint32, tag = "1")]
     pub partitions: u32,
-    /// The data in their regions, and in the commits that are in flight.
+    /// The data in their regions, and in the commits that are in flight. It leaves out the first
+    /// regions of the removed files that no client is known to have open.
     #[prost(uint64, tag = "2")]
     pub held_bytes: u64,
-    /// The size of the removed files that no client is known to have open.
+    /// The size of those files beyond their first regions.
     #[prost(uint64, tag = "3")]
     pub leaving_bytes: u64,
     /// All closed files up to the last one listed, least recently used first.

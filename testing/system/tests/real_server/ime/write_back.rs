@@ -81,7 +81,7 @@ fn commands(site: &Site) {
     site.fails(
         "cd $CSCRATCH; mkdir -p full/x; bbctl tree write-back /full",
         1,
-        "must start as an empty directory",
+        "the directory must be empty",
     );
     site.fails("cd $CSCRATCH; exec 3>>c/d/f; bbctl tree off /c", 1, "a file in the tree is open");
     site.as_user(ALICE, || {
