@@ -85,7 +85,8 @@ groups:
             Add nodes or devices, or sync and purge files.
       - alert: BurstbayBufferFull
         expr: >-
-          max by (cluster_id, kind) (burstbay_cluster_warning{kind=~"buffer_full|slice_full|metadata_full|log_full"}) == 1
+          max by (cluster_id, kind) (burstbay_cluster_warning{
+          kind=~"buffer_full|slice_full|metadata_full|log_full"}) == 1
         for: 5m
         labels:
           severity: critical
@@ -107,7 +108,8 @@ groups:
       - alert: BurstbayClusterWarning
         expr: >-
           max by (cluster_id, kind) (burstbay_cluster_warning{
-          kind!~"buffer_full|slice_full|metadata_full|log_full|no_authentication|sync_paused"}) == 1
+          kind!~"buffer_full|slice_full|metadata_full|log_full",
+          kind!~"no_authentication|sync_paused"}) == 1
         for: 5m
         labels:
           severity: warning
