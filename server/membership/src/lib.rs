@@ -24,7 +24,7 @@
 //! | `domain` | the node's slice and failure domain, and the domain's maintenance |
 //! | `moved_peers` | finding peers at new addresses without a Raft leader |
 //! | `report` | reporting to the leader without a lease |
-//! | `serve`, `admin`, `annex`, `events`, `eject` | requests of peers, administrators and shards |
+//! | `serve`, `parcels`, `admin`, `annex`, `events`, `eject` | requests of peers, administrators and shards |
 //! | `device_loss` | judging the loss of a stopped device |
 //! | `fence` | fencing the processes that are down |
 //! | `handover` | moving the primary role to a backup |
