@@ -59,6 +59,9 @@ pub struct File {
     /// For a local open in a tree. `inode` and `opened` then only identify the file.
     pub(crate) local: Option<Rc<LocalOpen>>,
     pub(crate) is_strict: Cell<bool>,
+    /// True until the first write to a scratch file, which is committed before it returns. A shell
+    /// ignores the result of a close, and would otherwise not learn that the directory is full.
+    pub(crate) commits_next_write: Cell<bool>,
     /// The pattern of its writes, once the file has had another writer.
     pub(crate) series: RefCell<Option<Box<Series>>>,
     append: Cell<bool>,
@@ -169,6 +172,7 @@ impl Client {
         }
         let file = File {
             client: self.clone(),
+            commits_next_write: Cell::new(inode.fid.scratch_tree().is_some()),
             inode,
             opened,
             readahead: Rc::default(),
@@ -261,6 +265,7 @@ impl File {
             has_counterpart: false,
             local: None,
             is_strict: Cell::new(false),
+            commits_next_write: Cell::new(false),
             series: RefCell::default(),
             append: Cell::new(false),
             closed: Cell::new(false),
@@ -603,10 +608,11 @@ impl File {
         };
         meter.count_write(len);
         let is_strict = hold.as_ref().is_some_and(Hold::is_strict) || self.is_strict.get();
+        let is_first_in_scratch = self.commits_next_write.replace(false);
         drop(hold);
         if self.opened.flags & (libc::O_SYNC | libc::O_DSYNC) != 0 {
             self.fsync().await?;
-        } else if is_strict {
+        } else if is_strict || is_first_in_scratch {
             let end = if append { self.inode.size() } else { offset + len as u64 };
             Box::pin(self.commit_write(end)).await?;
         }

@@ -131,6 +131,10 @@ impl Client {
         let resolver = Resolver::new(&inner.trees, &self.credentials).await;
         let (tree, directory, name) = resolver.parent(base, path).await?.ok()?;
         let (cache, fid) = (resolver.cache.clone(), directory.fid.into());
+        // The first write to a scratch file must reach the servers.
+        if cache.lock().trees.iter().any(|known| known.id == tree && known.is_scratch) {
+            return None;
+        }
         inner.trees.take_lease(&cache, tree).await;
         if !inner.trees.opens.has_room()
             || name.contains(&b'/')

@@ -14,6 +14,7 @@ impl File {
         let may_write = file.check_access(bb_proto::Rights::WRITE).is_ok()
             && file.local.is_none()
             && !file.is_strict()
+            && !file.commits_next_write.get()
             && !file.opened.is_deferred()
             && file.may_queue_writes()
             && file.opened.check().is_ok();

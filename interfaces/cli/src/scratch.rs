@@ -15,6 +15,7 @@ use clap::{ArgGroup, Args};
 use futures_util::stream::{self, StreamExt};
 use serde_json::{Value, json};
 
+use crate::admin::qos::show::user_label;
 use crate::output::{self, bytes};
 use crate::{confirm, console, report};
 
@@ -202,7 +203,7 @@ impl Row {
         let tree = &self.tree;
         let settings = tree.scratch.unwrap_or_default();
         TABLE.row([
-            &output::user_name(tree.uid).unwrap_or_else(|| tree.uid.to_string()),
+            &user_label(tree.uid),
             &bytes(settings.size_bytes),
             &self.used_bytes.map_or_else(|| "-".to_owned(), bytes),
             &eviction_text(settings),

@@ -12,6 +12,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Value, json};
 
 use super::qos::arguments::user;
+use super::qos::show::user_label;
 use super::quota::{REQUEST_TIMEOUT, count, group_name};
 use super::{first_view, print_result};
 use crate::connection::Connection;
@@ -77,10 +78,6 @@ fn limit(text: &str) -> Result<Limit, String> {
         }
         size => Ok(Limit(Some(size))),
     }
-}
-
-fn user_label(uid: u32) -> String {
-    output::user_name(uid).unwrap_or_else(|| uid.to_string())
 }
 
 /// Runs the command, and returns the exit status.

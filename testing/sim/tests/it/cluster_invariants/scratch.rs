@@ -106,7 +106,16 @@ fn size_binds_all_writers_and_a_removal_frees_it() {
             Ok(()),
             "an overwrite needs no room"
         );
-        assert_eq!(put(root, "/s/tiny", b"x").await, Err(libc::ENOSPC));
+        // A shell checks the write, but not the close.
+        root.mkdir(b"/s/own", 0o755).await.expect("mkdir");
+        for path in ["/s/tiny", "/s/own/tiny"] {
+            let file = root.open(path.as_bytes(), FLAGS, 0o644).await.expect("created");
+            assert_eq!(
+                file.pwrite(b"x", 0).await.map_err(|error| error.errno()),
+                Err(libc::ENOSPC)
+            );
+            drop(file.close().await);
+        }
         let refusal = root.start_scratch(b"/s", fixed(MIB)).await.expect_err("too small");
         assert_eq!(refusal.errno(), libc::EINVAL);
         root.start_scratch(b"/s", fixed(3 * MIB)).await.expect("grown");
